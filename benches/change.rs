@@ -32,7 +32,7 @@ const AT: UnixMillis = UnixMillis(1);
 const ME: RaftId = RaftId::BOOTSTRAP;
 /// The partition that changes.
 const MOVED: PartitionId = PartitionId(100);
-/// How often each time for the ratios is measured; the shortest one counts.
+/// The number of times that each case is measured for the ratios. The shortest time is used.
 const TURNS: usize = 200;
 
 fn spec(number: u8) -> NodeSpec {
@@ -46,7 +46,7 @@ fn apply(state: &mut ClusterState, command: &Command) {
     state.apply(index, command).unwrap();
 }
 
-/// Plans `rows` and starts their moves.
+/// Plans the rows in `targets` and starts their moves.
 fn start(state: &mut ClusterState, targets: Vec<(PartitionId, Vec<RaftId>)>) {
     let moves: Vec<MoveStart> = targets.iter().map(|(id, _)| (*id).into()).collect();
     let plan = Command::Plan {
@@ -79,7 +79,7 @@ fn stage(state: &ClusterState) -> (PartitionId, StageId) {
     }
 }
 
-/// A change of one partition, and the state before it with its topology.
+/// A change of one partition, with the state and the topology before the change.
 struct Case {
     what: &'static str,
     before: ClusterState,

@@ -1,7 +1,8 @@
-//! Measures the time of a commit with and without observers: in one process, in memory, over channels.
+//! Measures the time of a commit with and without observers: in one process, in memory, over
+//! channels.
 //!
-//! All nodes share the cores of one machine, so observers slow down the others by applying the log. Compare
-//! the results only with each other. There are always three voters and two standbys.
+//! All nodes share the cores of one machine, so observers slow down the others by applying the log.
+//! Compare the results only with each other. There are always three voters and two standbys.
 //!
 //! `cargo bench -p benches --bench commits`
 #![allow(
@@ -26,7 +27,7 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use futures_util::future::join_all;
 use tokio::runtime::Runtime;
 
-/// Number of members of the log.
+/// The number of Raft members: the voters and the standbys.
 const IN_LOG: usize = 5;
 
 /// Number of concurrent proposals in the second measurement.

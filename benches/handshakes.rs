@@ -1,5 +1,5 @@
-//! Measures connection setup between two members, with and without TLS. Both sides run on one thread, without sockets:
-//! recently closed sockets would slow down later iterations.
+//! Measures connection setup between two members, with and without TLS. Both sides run on one
+//! thread, without sockets: recently closed sockets would slow down later iterations.
 //!
 //! `cargo bench -p benches --bench handshakes`
 #![allow(

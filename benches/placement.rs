@@ -1,4 +1,5 @@
-//! Measures planning after one event, check included, and plain rendezvous hashing in the same run.
+//! Measures the time to plan and verify a placement after one event, and compares it with plain
+//! rendezvous hashing in the same run.
 //!
 //! `cargo bench -p benches --bench placement`; a name selects a part, for example
 //! `placement/join/1024x100/3z`. Absolute times depend on the machine, so the run ends with a table
@@ -49,7 +50,7 @@ fn after(event: &str, partitions: u32, count: usize, zones: usize) -> PlacementI
     input
 }
 
-/// Plans and checks, like `PlanRequest::compute`.
+/// Plans a placement and verifies it, like `PlanRequest::compute`.
 fn plan(input: &PlacementInput) -> Placement {
     let placement = MinimalMove::new().place(input).unwrap();
     verify(input, &placement).unwrap();
@@ -76,7 +77,7 @@ fn events(criterion: &mut Criterion) {
     }
 }
 
-/// Measures the check alone, and rendezvous hashing.
+/// Measures the verification alone, and rendezvous hashing.
 fn beside(criterion: &mut Criterion) {
     for (partitions, nodes) in SIZES {
         let input = after("join", partitions, nodes, 3);

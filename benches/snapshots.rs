@@ -1,7 +1,7 @@
 //! Measures the size of the cluster state as a record, and the time to encode and to decode it.
 //!
-//! The cluster has 4,096 partitions on 12 nodes. It is measured directly after the first placement, and
-//! again after each node was down once.
+//! The cluster has 4,096 partitions on 12 nodes. It is measured directly after the first placement,
+//! and again after each node was down once.
 //!
 //! `cargo bench -p benches --bench snapshots`
 #![allow(

@@ -1,4 +1,5 @@
-//! [`ChildProcess`]: the process guard that the integration tests of several crates include by path.
+//! [`ChildProcess`]: the process guard that the integration tests of several crates include by
+//! path.
 #![allow(dead_code, reason = "no test binary uses every method")]
 
 use std::fs::File;
@@ -6,9 +7,11 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 
-/// Returns the path of a program that cargo has built beside the tests, such as `kv` or `examples/notes`.
+/// Returns the path of a program that cargo has built beside the tests, such as `kv` or
+/// `examples/notes`.
 pub(crate) fn built(name: &str) -> PathBuf {
-    // How deep the test lies below the programs is up to cargo.
+    // Cargo decides how many directories below the programs the test binary lies, so search all its
+    // ancestors.
     let test = std::env::current_exe().unwrap();
     let mut paths = test.ancestors().map(|directory| directory.join(name));
     let found = paths.find(|path| path.is_file());

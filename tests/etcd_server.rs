@@ -1,4 +1,5 @@
-//! [`EtcdServer`]: a real etcd cluster on loopback ports. The tests of several crates and xtask include it by path.
+//! [`EtcdServer`]: a real etcd cluster on loopback ports. The tests of several crates and xtask
+//! include it by path.
 //!
 //! It needs `etcd` and `etcdctl` on `PATH`, and Unix. Every call blocks.
 #![allow(dead_code, reason = "no binary uses every method")]
@@ -23,7 +24,8 @@ const READ_ATTEMPTS: usize = 10;
 /// The password of the user `root`, after [`EtcdServer::enable_auth`].
 pub(crate) const ROOT_PASSWORD: &str = "root-password";
 
-/// An etcd cluster in a temporary directory. Its processes end when it is dropped, or when this process dies.
+/// An etcd cluster in a temporary directory. Its processes end when it is dropped, or when this
+/// process dies.
 pub(crate) struct EtcdServer {
     members: Vec<Member>,
     flags: Vec<String>,
@@ -45,8 +47,9 @@ impl EtcdServer {
         Self::new(members, flags)?.started()
     }
 
-    /// Does the same as [`start`](Self::start), with TLS for clients, which need a certificate from `ca` too. The three
-    /// arguments are PEM. `certificate` must be valid for 127.0.0.1, as a server and as a client.
+    /// Does the same as [`start`](Self::start), but with TLS for clients, which also need a
+    /// certificate from `ca`. The three arguments are in PEM. `certificate` must be valid for
+    /// 127.0.0.1, both as a server and as a client.
     pub(crate) fn start_tls(
         members: usize,
         flags: &[&str],
@@ -214,7 +217,8 @@ impl EtcdServer {
         Ok(path)
     }
 
-    /// Kills all members, replaces their data by `snapshot`, and starts them again. etcd's cluster id stays the same.
+    /// Kills all members, replaces their data by `snapshot`, and starts them again. etcd's cluster
+    /// id stays the same.
     pub(crate) fn restore(&mut self, snapshot: &Path) -> io::Result<()> {
         (0..self.size()).for_each(|member| self.kill(member));
         for member in 0..self.size() {
@@ -228,8 +232,8 @@ impl EtcdServer {
         self.restart_all()
     }
 
-    /// Replaces the members by one with the data of `snapshot`, and with the cluster id of an etcd without flags, which
-    /// does not depend on its ports.
+    /// Replaces the members by a single member with the data of `snapshot`. It gets the cluster id
+    /// of an etcd that is started without flags, which does not depend on its ports.
     pub(crate) fn restore_with_default_id(&mut self, snapshot: &Path) -> io::Result<()> {
         (0..self.size()).for_each(|member| self.kill(member));
         self.members.truncate(1);
@@ -240,7 +244,8 @@ impl EtcdServer {
         self.restart_all()
     }
 
-    /// Adds a user with a role of the same name, which has `permission` (`read` or `readwrite`) below `prefix`.
+    /// Adds a user with a role of the same name, which has `permission` (`read` or `readwrite`)
+    /// below `prefix`.
     pub(crate) fn add_user(
         &self,
         name: &str,
@@ -261,7 +266,8 @@ impl EtcdServer {
         self.etcdctl(&["user", "grant-role", name, name]).map(drop)
     }
 
-    /// Adds the user `root`, and makes etcd require a user. The methods of this type act as `root` from then on.
+    /// Adds the user `root`, and makes etcd require a user. The methods of this type act as `root`
+    /// from then on.
     pub(crate) fn enable_auth(&mut self) -> io::Result<()> {
         let root = format!("root:{ROOT_PASSWORD}");
         self.etcdctl(&["user", "add", &root])?;
@@ -270,7 +276,8 @@ impl EtcdServer {
         Ok(())
     }
 
-    /// Runs `etcdctl` against the members that are neither killed nor paused, and returns its output.
+    /// Runs `etcdctl` against the members that are neither killed nor paused, and returns its
+    /// output.
     pub(crate) fn etcdctl(&self, arguments: &[&str]) -> io::Result<String> {
         self.etcdctl_with_input(arguments, b"")
     }
@@ -350,7 +357,8 @@ impl EtcdServer {
             format!("--listen-peer-urls={}", self.peer_url(member)),
             format!("--listen-client-urls={}", self.endpoint(member)),
             format!("--advertise-client-urls={}", self.endpoint(member)),
-            // The lowest cost: at the default, each login takes a tenth of a second of CPU.
+            // Use the lowest bcrypt cost. At the default cost, each login takes a tenth of a second
+            // of CPU.
             String::from("--bcrypt-cost=4"),
         ]);
         let log = File::options()
@@ -373,7 +381,8 @@ impl EtcdServer {
 /// One run of a member.
 struct Process {
     etcd: Child,
-    /// A shell that kills etcd when its standard input closes, which also happens if this process is killed.
+    /// A shell that kills etcd when its standard input closes, which also happens if this process
+    /// is killed.
     watchdog: Child,
     /// Copies etcd's output to the log, and signals `ready`.
     reader: Option<JoinHandle<()>>,
@@ -384,7 +393,8 @@ struct Process {
 impl Process {
     fn spawn(command: &mut Command, mut log: File) -> io::Result<Self> {
         let mut shell = Command::new("sh");
-        // In process groups of their own, both outlive a Ctrl-C until their owner has shut down.
+        // The watchdog and etcd get process groups of their own, so both survive a Ctrl-C until
+        // their owner has shut down.
         #[cfg(unix)]
         for command in [&mut shell, &mut *command] {
             std::os::unix::process::CommandExt::process_group(command, 0);
@@ -454,8 +464,8 @@ impl Drop for Process {
     }
 }
 
-/// A loopback port that the system gives to no other socket, because a connection uses it. A server that sets
-/// `SO_REUSEADDR`, as etcd does, can still listen there.
+/// A loopback port that the system gives to no other socket, because a connection uses it. A server
+/// that sets `SO_REUSEADDR`, as etcd does, can still listen there.
 struct Port {
     number: u16,
     _connection: (TcpStream, TcpStream),

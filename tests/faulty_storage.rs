@@ -1,4 +1,5 @@
-//! [`FaultyStorage`]: a Raft store with faults, for the tests of `clusterkit-raft` and `clusterkit`.
+//! [`FaultyStorage`]: a Raft store with faults, for the tests of `clusterkit-raft` and
+//! `clusterkit`.
 #![allow(dead_code, reason = "no test binary uses every fault")]
 
 use std::io;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit_base::storage::{LogRecord, MemoryStorage, Storage, StorageError, WriteOp};
 
-/// Lets a test end that fails during a hang.
+/// The longest hang. The limit lets a test terminate if it fails during a hang.
 const HANG_MAX: Duration = Duration::from_secs(60);
 
 /// A store whose writes are slow, hang or fail on demand.
@@ -21,7 +22,8 @@ pub(crate) struct FaultyStorage<S = MemoryStorage> {
     hangs: Mutex<bool>,
     resumed: Condvar,
     pub(crate) fails: AtomicBool,
-    /// Refuses only new log entries. A follower also stores its commit index, and would stop too early if that failed.
+    /// Refuses only new log entries. A follower also stores its commit index, and would stop too
+    /// early if that failed.
     pub(crate) is_full: AtomicBool,
 }
 

@@ -1,4 +1,5 @@
-//! [`Files`]: a store that keeps its own data over a restart. The tests of replication and of the simulator include this file.
+//! [`Files`]: a store that keeps its own data over a restart. The tests of replication and of the
+//! simulator include this file.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,12 +11,13 @@ use clusterkit_replica::{
     InMemory, PartitionId, Position, Snapshot, State, Store, StoreError, Write,
 };
 
-/// Writes a partition into a file after some of its operations. A restart loses the later ones.
+/// A store that writes a partition to a file after some of its operations. A restart loses the
+/// operations since the last file.
 pub(crate) struct Files<T> {
     data: InMemory<T>,
     kept: Mutex<BTreeMap<PartitionId, Position>>,
     pub(crate) directory: Arc<dyn Directory>,
-    /// The number of operations between two files. 0: the store keeps nothing.
+    /// The number of operations between two files. With 0, the store keeps nothing.
     every: u64,
 }
 
@@ -80,7 +82,8 @@ impl<T: State> Store for Files<T> {
         self.positions().get(&partition).copied()
     }
 
-    /// So that the simulator meets both ways in which a snapshot arrives.
+    /// This depends on `every`, so that the simulator exercises both ways in which a snapshot
+    /// arrives.
     fn keeps_snapshots(&self) -> bool {
         self.every > 0 && self.every.is_multiple_of(2)
     }

@@ -1,5 +1,5 @@
-//! [`Fleet`]: three processes of one application, for the tests of several crates. The module that includes this file
-//! defines `LIMIT`, and includes `child_process.rs`.
+//! [`Fleet`]: three processes of one application, for the tests of several crates. The module that
+//! includes this file defines `LIMIT`, and includes `child_process.rs`.
 #![allow(dead_code, reason = "no test binary uses every method")]
 #![allow(clippy::print_stderr, reason = "a failure shows the logs")]
 
@@ -17,7 +17,8 @@ use super::child_process::ChildProcess;
 
 pub(crate) const NODES: usize = 3;
 
-/// The nodes `node-0` to `node-2` on fixed addresses, running or not. A test that fails prints their logs.
+/// The nodes `node-0` to `node-2` on fixed addresses, running or not. A test that fails prints
+/// their logs.
 pub(crate) struct Fleet {
     running: [Option<ChildProcess>; NODES],
     commands: [Command; NODES],
@@ -27,7 +28,8 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    /// Starts all nodes. `configure` gets the command of each, its number and the directory of the fleet.
+    /// Starts all nodes. `configure` gets each node's command, its number and the directory of the
+    /// fleet.
     pub(crate) fn start(
         program: impl AsRef<Path>,
         configure: impl Fn(&mut Command, usize, &Path),
@@ -118,7 +120,8 @@ impl Drop for Fleet {
     }
 }
 
-/// Sends `request` to the `addresses` in turn while it fails temporarily. Returns the status and the body.
+/// Sends `request` to the `addresses` in turn while it fails temporarily. Returns the status and
+/// the body.
 pub(crate) async fn send_to_any(
     client: &HttpClient,
     addresses: &[String],

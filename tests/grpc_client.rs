@@ -1,4 +1,5 @@
-//! A tonic client for the gRPC services of a node, for the tests of `clusterkit-http` and `clusterkit`.
+//! A tonic client for the gRPC services of a node, for the tests of `clusterkit-http` and
+//! `clusterkit`.
 
 #[rustfmt::skip]
 #[path = "../clusterkit-http/src/grpc/proto.rs"]
@@ -17,7 +18,8 @@ use tonic_prost::ProstCodec;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// One connection. Methods are named by their path, those of `Cluster` by their name alone.
+/// One connection. Methods are named by their path, except that the methods of `Cluster` are named
+/// by their name alone.
 pub(crate) struct GrpcClient {
     connection: Http2Connection,
     /// Sent with every call.

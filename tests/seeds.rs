@@ -7,7 +7,7 @@ pub(crate) fn repetitions<T>(few: T, all: T) -> T {
     std::env::var_os("ALL_SEEDS").map_or(few, |_| all)
 }
 
-/// Returns the first seed, or all up to `last`.
+/// Returns all seeds up to `last` if `ALL_SEEDS` is set, and otherwise only the first seed.
 pub(crate) fn seeds(last: u64) -> RangeInclusive<u64> {
     1..=repetitions(1, last)
 }

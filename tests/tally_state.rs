@@ -1,4 +1,5 @@
-//! [`Tally`]: a small state with a timer, for both stores. The tests of replication and of the simulator include this file.
+//! [`Tally`]: a small state with a timer, for both stores. The tests of replication and of the
+//! simulator include this file.
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -11,14 +12,15 @@ pub(crate) const P: PartitionId = PartitionId(0);
 pub(crate) struct Tally {
     pub(crate) sum: u64,
     pub(crate) alarm: Option<UnixMillis>,
-    /// For each time that the alarm has rung: how many milliseconds late. `None`: it was early, or not set.
+    /// How many milliseconds late the alarm was, for each time that it has rung. `None` means that
+    /// it was early, or not set.
     pub(crate) rung: Vec<Option<u64>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Op {
     Add(u64),
-    /// Sets the alarm to so many milliseconds from now.
+    /// Sets the alarm to this many milliseconds from now.
     Set(u64),
     Ring,
     /// Only fills the WAL.

@@ -1,4 +1,5 @@
-//! Waits with a timeout, for the tests of several crates. The module that includes this file defines `LIMIT`.
+//! Waits with a timeout, for the tests of several crates. The module that includes this file
+//! defines `LIMIT`.
 #![allow(dead_code, reason = "no test binary uses every function")]
 
 use std::time::Duration;

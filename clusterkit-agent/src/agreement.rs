@@ -1,7 +1,7 @@
 //! Compares this agent's flags with those that its cluster has recorded.
 //!
-//! With another `--key`, two nodes would serve one key. With other `--hooks`, or without `--state`, a node would count
-//! as in sync although it has copied nothing.
+//! If the agents had different `--key` flags, two nodes would serve one key. With different
+//! `--hooks`, or without `--state`, a node would count as in sync although it has copied nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::key::KeySource;
 /// The key of the record in the custom data.
 const RECORD: &str = "clusterkit:agent";
 
-/// Stands for `--state` among the keys.
+/// The entry that represents `--state` in the recorded list of `--key` values.
 const STATE: &str = "--state";
 
 /// Marks a data directory that may have objects.
@@ -39,14 +39,14 @@ const OTHER_LOCAL: &str = "the newest agent has other --local paths, so requests
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A leave without data needs only a few commits.
+/// The timeout for leaving the cluster. A node without data needs only a few commits to leave.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) struct Flags {
     keys: Vec<String>,
     hooks: Option<String>,
-    /// A rolling restart may change these.
+    /// The `--local` paths. A rolling restart may change them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     local: BTreeSet<String>,
 }
@@ -66,7 +66,8 @@ impl Flags {
         self.keys.iter().any(|key| key == STATE)
     }
 
-    /// Fails if `--state` is missing. The node would announce an empty store, and its replicas would count as lost.
+    /// Fails if `directory` may have objects but `--state` is missing. The node would announce an
+    /// empty store, and its replicas would count as lost.
     pub(crate) fn check_directory(&self, directory: &dyn Directory) -> anyhow::Result<()> {
         ensure!(
             self.has_state() || !matches!(directory.read(STATE_FILE), Ok(Some(_))),
@@ -86,7 +87,9 @@ impl Flags {
         Ok(())
     }
 
-    /// Waits for a quorum. Fails if the cluster has other flags; records these if it has none, lacks hooks or has other local paths.
+    /// Waits for a quorum, and compares these flags with the cluster's record. Fails if they
+    /// conflict. Records these flags if there is no record yet, if the record has no `--hooks`, or
+    /// if its `--local` paths differ.
     pub(crate) async fn agree(&self, node: &ClusterKit) -> anyhow::Result<()> {
         let remedy = format!(
             "To change the flags, run `clusterkit data delete {RECORD}`, and stop all agents \
@@ -108,7 +111,8 @@ impl Flags {
                 let value = serde_json::to_vec(self)?;
                 let recording = async {
                     if self.has_state() && version.is_none() {
-                        // An agent without the flag may have bootstrapped the cluster, with a lower default.
+                        // An agent without `--state` may have bootstrapped the cluster, with a
+                        // lower default for `min_in_sync`.
                         node.admin().raise_min_in_sync().await?;
                     }
                     node.compare_and_set(RECORD, version, value).await
@@ -123,7 +127,8 @@ impl Flags {
         }
     }
 
-    /// Warns in the status while a later agent has recorded other flags. Returns when the node has left.
+    /// Warns in the status while a later agent has recorded other flags. Returns when the node has
+    /// left.
     pub(crate) async fn show_differences(&self, node: &ClusterKit) {
         let mut record = node.watch_data(RECORD);
         while let Ok(found) = record.next().await {
@@ -164,7 +169,8 @@ impl Flags {
     }
 }
 
-/// Ends the membership of a new node whose flags were refused. As a dead voter, it could cost the cluster its quorum.
+/// Makes a new node leave the cluster after its flags were refused. If it remained as a dead voter,
+/// it could cost the cluster its quorum.
 pub(crate) async fn leave_if_empty(node: &ClusterKit) {
     let topology = node.topology();
     let mut members = topology
@@ -183,7 +189,8 @@ pub(crate) async fn leave_if_empty(node: &ClusterKit) {
     }
 }
 
-/// Names the flag in the error with which a cluster with objects refuses a node without them.
+/// Rewords the error with which a cluster that has objects refuses a node without them, so that it
+/// names the missing `--state`.
 pub(crate) fn explain_refusal(error: StartError) -> anyhow::Error {
     if matches!(error, StartError::Join(JoinError::OlderApplication { .. })) {
         return anyhow!(STATE_IS_MISSING);

@@ -1,5 +1,5 @@
-//! The hook `alarm`, and what the metrics and the status say about objects. `clusterkit-objects` decides when the hook is
-//! called, and repeats it.
+//! The hook `alarm`, and what the metrics and the status say about objects. `clusterkit-objects`
+//! decides when the hook is called, and repeats it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +27,11 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many hooks run at once without `--alarms-at-once`, unless the application has fewer workers.
 const AT_ONCE: u32 = 32;
 
-/// How often a hook is offered to an application that cannot take it yet.
+/// The delay between attempts to call the hook while the application cannot accept it yet.
 const OFFER_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often the metrics and the status are updated, and a failure is logged. All alarms may fail for one reason.
+/// How often the metrics and the status are updated. At most one failure is logged per interval,
+/// because all alarms may fail for the same reason.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 // The status names no key, because everyone with the role `read` sees it.
@@ -45,7 +46,8 @@ const PAUSED: &str = "the alarms of objects are paused: `clusterkit resume alarm
 const HELD: &str = "a caller has kept an object for over a minute, so others cannot open it: the \
                     application's log names the object, and a restart of the application frees it";
 
-/// For how long the status shows that after a renewal: as long as the lock lasts.
+/// How long the status shows the warning `HELD` after an overdue lock was renewed. This is as long
+/// as the lock lasts.
 const HELD_LASTS: Duration = Duration::from_secs(10);
 
 struct Hook {
@@ -55,7 +57,7 @@ struct Hook {
     last_failure: watch::Sender<String>,
 }
 
-/// Returns the delivery of this node's alarms, and the task that runs it.
+/// Returns the clock that delivers this node's alarms, and the task that runs it.
 pub(crate) fn start(
     objects: Objects,
     partitions: Arc<Partitions>,
@@ -77,7 +79,8 @@ pub(crate) fn start(
 #[async_trait]
 impl AlarmHook for Hook {
     async fn ready(&self, partition: PartitionId, token: Epoch) -> u32 {
-        // An alarm must get no strike from an application that is down already.
+        // Wait for the application: one that is already down must not earn the alarm a strike (a
+        // suspected crash).
         while health::has_failed(&self.partitions.node)
             || self.partitions.application.current().is_err()
         {
@@ -122,13 +125,15 @@ impl Hook {
                 anyhow!("the application has no hook `alarm` below --hooks"),
             ),
             Ok(Err(error)) if error.downcast_ref() == Some(&HookError::Broken) => {
-                // This ends the run of a dead process before the next hook gets the slot.
+                // If the process is dead, the probe ends its run before the next hook gets the
+                // slot.
                 let _ = timeout(application.check.timeout, application.probe(&run)).await;
                 (true, error)
             }
             Ok(Err(error)) => (false, error),
             Err(_) => {
-                // This also keeps the alarm from the next node until the application here is restarted.
+                // Waiting for the probe also keeps the alarm from moving to the next node until the
+                // application on this node is restarted.
                 let hangs = health::has_failed(node);
                 let probed = timeout(application.check.hung_after, application.probe(&run)).await;
                 (

@@ -27,7 +27,8 @@ pub(crate) const STATE_VARIABLE: &str = "CLUSTERKIT_AGENT_STATE";
 
 const TOKEN_MIN_BYTES: usize = 16;
 
-/// An application hangs if it is silent for so many health timeouts. By default that is the timeout of the hook `alarm`.
+/// The number of health timeouts for which an application must be silent to count as hung. By
+/// default, they add up to the timeout of the hook `alarm`.
 const HUNG_TIMEOUTS: u32 = 6;
 
 /// Shards an HTTP application: passes each request to the instance that owns its key.
@@ -45,11 +46,12 @@ pub(crate) struct Args {
         required_unless_present = "command"
     )]
     upstream: Option<String>,
-    /// Where a request has its key: segment:N (from 0), query:NAME, header:NAME or cookie:NAME. Of several, the first that
-    /// it has counts
+    /// Where a request has its key: segment:N (from 0), query:NAME, header:NAME or cookie:NAME. Of
+    /// several, the first that it has counts
     #[arg(long, required_unless_present = "sticky", value_name = "SOURCE")]
     key: Vec<KeySource>,
-    /// Give a request without a key this cookie, and route by it. Attributes may follow: 'ck; SameSite=None; Secure'
+    /// Give a request without a key this cookie, and route by it. Attributes may follow: 'ck;
+    /// SameSite=None; Secure'
     #[arg(long, value_name = "NAME")]
     pub(crate) sticky: Option<Sticky>,
     /// Path that every node serves itself, without a key. A final `*` matches any rest (repeatable)
@@ -73,17 +75,20 @@ pub(crate) struct Args {
     /// Directory with the application's data, if a restart keeps it. Default: the data is in memory
     #[arg(long, value_name = "DIR", value_parser = input::path)]
     pub(crate) store: Option<PathBuf>,
-    /// Keep durable objects with alarms for the application, which reaches them at /v1/state of the local API
+    /// Keep durable objects with alarms for the application, which reaches them at /v1/state of the
+    /// local API
     #[arg(long, env = STATE_VARIABLE, value_parser = switch)]
     pub(crate) state: bool,
-    /// The application has no state that must follow a key: what an instance remembers may be lost, or outdated
+    /// The application has no state that must follow a key: what an instance remembers may be lost,
+    /// or outdated
     #[arg(long, conflicts_with = "store")]
     stateless: bool,
-    /// How many alarm hooks this node runs at once. Default: 32, or three quarters of the application's workers
+    /// How many alarm hooks this node runs at once. Default: 32, or three quarters of the
+    /// application's workers
     #[arg(long, value_name = "COUNT", value_parser = hook_count)]
     pub(crate) alarms_at_once: Option<u32>,
-    /// Loopback address of the local API. Its token is in CLUSTERKIT_AGENT_TOKEN. Default, with a command: a free port and a
-    /// random token
+    /// Loopback address of the local API. Its token is in CLUSTERKIT_AGENT_TOKEN. Default, with a
+    /// command: a free port and a random token
     #[arg(long, env = API_VARIABLE, value_name = "HOST:PORT", value_parser = address)]
     api: Option<String>,
     #[command(flatten)]
@@ -137,7 +142,8 @@ impl Args {
         Ok(Some((address, token)))
     }
 
-    /// Returns the secret by which the application recognises the hooks of its agent. A sidecar must be given one.
+    /// Returns the secret by which the application recognises the hooks of its agent. A sidecar
+    /// must be given one.
     pub(crate) fn hook_token(&self) -> anyhow::Result<Option<HeaderValue>> {
         let given = std::env::var(HOOK_TOKEN_VARIABLE).unwrap_or_default();
         let token = match given.trim() {
@@ -216,7 +222,8 @@ impl Args {
     }
 }
 
-/// Returns the variables that lead to the credentials of the node, with which the application could join the cluster.
+/// Returns the environment variables that hold or point to the node's credentials. With them, the
+/// application could join the cluster.
 pub(crate) fn node_credentials() -> Vec<OsString> {
     let is_join_token = |token: Token| token.grant() == Grant::Join;
     let is_credential = |name: &str, value: &str| match name.strip_prefix("CLUSTERKIT_") {

@@ -22,11 +22,11 @@ const EXPOSED: &str = "the application listens on all addresses, so others can b
 /// Where the replicas of this node are, which decides what a failure of the application costs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Storage {
-    /// In the application's memory: they are lost.
+    /// In the application's memory. A failure loses the replicas.
     Memory,
-    /// In its `--store`: they fall behind.
+    /// In the application's `--store`. During a failure, the replicas fall behind.
     Store,
-    /// In the agent, with `--state`: they stay in sync.
+    /// In the agent, with `--state`. The replicas stay in sync during a failure.
     Agent,
 }
 
@@ -57,23 +57,24 @@ pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, stora
                 retrying");
             sleep(RETRY_BACKOFF).await;
         }
-        // Only now may the next run get requests: the cluster knows that it has no data.
+        // The next run may get requests only now that the cluster knows that it has no data.
         if let Ok(run) = application.wait_for_start(Duration::MAX).await {
             application.adopt(run);
         }
     }
 }
 
-/// Reports the health of `run` again and again.
+/// Checks and reports the health of `run` in a loop.
 async fn check(node: &ClusterKit, application: &Application, run: &Run, storage: Storage) {
-    // The sum of the timeouts in a row. Unlike the time, it does not grow while this process is paused too.
+    // `silence` is the sum of consecutive timeouts. Unlike the elapsed time, it does not grow while
+    // the agent is paused too.
     let check = &application.check;
     let mut silence = Duration::ZERO;
     let interval = CHECK_INTERVAL.min(check.timeout / 2);
     loop {
         let earlier_silence = std::mem::take(&mut silence);
         run.close_expired();
-        // A response to any request shows that the application is alive, if only slow.
+        // A response to any request shows that the application is alive, even if it is slow.
         let is_alive = run.take_responded() && check.path.is_none();
         let probing = async {
             loop {
@@ -115,7 +116,8 @@ async fn check(node: &ClusterKit, application: &Application, run: &Run, storage:
 fn report_failure(node: &ClusterKit, storage: Storage, reason: &str) {
     let mut failure = described(Health::Down, reason);
     if storage == Storage::Agent {
-        // A blocked node stays a follower, and its primaries move without waiting for the application.
+        // A blocked node stays a follower, and its primaries move without waiting for the
+        // application.
         failure.health = Health::Unhealthy;
         failure.is_blocked = true;
     }

@@ -1,4 +1,5 @@
-//! [`HttpHooks`]: the hooks of the application, as HTTP calls. `partitions` decides when, and in which order.
+//! [`HttpHooks`]: the hooks of the application, as HTTP calls. `partitions` decides when, and in
+//! which order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -22,13 +23,13 @@ use crate::health;
 /// The first and the longest delay before a retry, as for the hooks of a node.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
-/// The status shows a hook that has failed so often that this is its backoff.
+/// The status shows a failing hook once its backoff has grown to this value.
 const SHOWN_FROM_BACKOFF: Duration = Duration::from_secs(1);
 
 /// In this header of a hook's response, an application can say how many requests it serves at once.
 const WORKERS: &str = "x-clusterkit-workers";
 
-/// How long a hook without a deadline of the cluster may take.
+/// The timeout of a hook for which the cluster sets no deadline.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much of the body of an error is logged, in characters.
@@ -36,12 +37,13 @@ const LOGGED_MAX: usize = 300;
 
 pub(crate) struct HttpHooks {
     node: ClusterKit,
-    /// The path above all hooks, if the application has any.
+    /// The path prefix of all hooks, if the application has any.
     pub(crate) prefix: Option<String>,
-    /// The hooks that keep the application's data right. With any, 404 is a failure of every hook: `--hooks` may be mistyped.
+    /// The hooks that are required to keep the application's data correct. If there are any, a 404
+    /// counts as a failure for every hook, because `--hooks` may be mistyped.
     required: &'static [&'static str],
     running: Semaphore,
-    /// The hooks that the log has named as missing.
+    /// The hooks that have already been logged as missing.
     missing: Mutex<BTreeSet<&'static str>>,
     /// For each hook, the number of partitions in which it keeps failing.
     failing: Mutex<BTreeMap<&'static str, usize>>,
@@ -51,7 +53,7 @@ pub(crate) struct HttpHooks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Done,
-    /// It does not have this hook.
+    /// The application does not have this hook.
     Missing,
 }
 
@@ -59,20 +61,24 @@ pub(crate) enum Outcome {
 #[derive(Clone, Copy)]
 pub(crate) enum GiveUp<'a> {
     Never,
-    /// After an error of the hook itself, or [`HOOK_TIMEOUT`] without a response while this node is not down.
+    /// After an error of the hook itself, or [`HOOK_TIMEOUT`] without a response while this node is
+    /// not down.
     WhenAlive(&'a ClusterKit),
-    /// After an error of the hook itself, or [`HOOK_TIMEOUT`] without a response. Never if the hook is missing.
+    /// After an error of the hook itself, or [`HOOK_TIMEOUT`] without a response. Never if the hook
+    /// is missing.
     WhenFound,
 }
 
-/// The context of the error of a hook that has reached the application.
+/// The error context for a hook call that has reached the application.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum HookError {
     Failed,
     Missing,
-    /// The process that has got the call keeps its last workers for requests.
+    /// The process that received the call has declined it, to reserve its last workers for
+    /// requests.
     Busy,
-    /// The connection has ended before the response, or an earlier call has a thread that nothing can end.
+    /// The connection ended before the response, or an earlier call is stuck in a thread that
+    /// cannot be stopped.
     Broken,
 }
 
@@ -130,7 +136,8 @@ impl HttpHooks {
             .and_then(|value| value.to_str().ok()?.parse().ok())
         {
             let _ = run.workers.set(workers);
-            // With its body unread, the connection closes. The next one may reach another process.
+            // Returning without reading the body closes the connection, so the next attempt may
+            // reach another process.
             ensure!(
                 head.status != StatusCode::TOO_MANY_REQUESTS,
                 HookError::Busy
@@ -210,7 +217,8 @@ impl HttpHooks {
     }
 }
 
-/// While any exists, the status shows that its hook keeps failing.
+/// A guard that makes the status show that a hook keeps failing, for as long as any guard for that
+/// hook exists.
 struct Failing<'a> {
     hooks: &'a HttpHooks,
     name: &'static str,

@@ -56,7 +56,8 @@ impl Routes {
                 KeySource::Query(_) | KeySource::Cookie(_) => {}
             }
             let mut values = source.values(head);
-            // Frameworks differ in which one they use, so the application could serve a key that it does not own.
+            // Frameworks differ in which of several values they use, so the application could serve
+            // a key that it does not own.
             if values.iter().any(|value| *value != values[0]) {
                 let message =
                     format!("the request has different values in {source}, must have one");
@@ -72,7 +73,7 @@ impl Routes {
         Ok(is_preflight.then_some(None))
     }
 
-    /// Refuses a path that a server could take for that of a hook, or of another key.
+    /// Rejects a path that a server could interpret as the path of a hook, or of another key.
     fn check_path(&self, path: &str) -> Result<(), Problem> {
         let decoded = Cow::from(percent_decode_str(path));
         let segments = decoded.split(is_slash).map(without_parameters);
@@ -102,7 +103,8 @@ impl Routes {
     }
 }
 
-/// Refuses a request with another header that some servers would merge with the key's header `name`.
+/// Refuses a request with another header that some servers would merge with the key's header
+/// `name`.
 fn check_spelling(head: &Parts, name: &HeaderName) -> Result<(), Problem> {
     let is_alike = |other: &&HeaderName| *other != name && reads_as(other.as_str(), name.as_str());
     head.headers.keys().find(is_alike).map_or(Ok(()), |other| {
@@ -114,7 +116,8 @@ fn check_spelling(head: &Parts, name: &HeaderName) -> Result<(), Problem> {
 
 /// Refuses a path in which a server that decodes or merges slashes would find another key.
 fn check_segments(path: &str, index: usize) -> Result<(), Problem> {
-    // Most servers read `a;b` as `a%3Bb`, which is another key. Only a servlet container adds its session there.
+    // Most servers read `a;b` as `a%3Bb`, which is a different key. The only exception allowed is
+    // the session id that a servlet container appends there.
     let key = segments(path).nth(index).unwrap_or_default();
     let parameters = &key[without_parameters(key).len()..];
     if !parameters.is_empty() && !parameters.starts_with(b";jsessionid=") {
@@ -144,7 +147,7 @@ const fn is_slash(byte: &u8) -> bool {
     matches!(byte, b'/' | b'\\')
 }
 
-/// Servlet containers ignore what follows a semicolon.
+/// Strips everything from the first semicolon on, as servlet containers do.
 fn without_parameters(segment: &[u8]) -> &[u8] {
     let first = segment.split(|byte| *byte == b';').next();
     first.unwrap_or_default()
@@ -160,7 +163,8 @@ pub(crate) enum KeySource {
 }
 
 impl KeySource {
-    /// Returns the value of `--key`. Clusters have stored it.
+    /// Returns the value of `--key` for this source. Clusters have stored this text, so it must not
+    /// change.
     pub(crate) fn as_flag(&self) -> String {
         match self {
             Self::Segment(index) => format!("segment:{index}"),
@@ -170,7 +174,7 @@ impl KeySource {
         }
     }
 
-    /// Returns every value that the request has here, decoded.
+    /// Returns every value that the request has in this source, decoded.
     pub(crate) fn values(&self, head: &Parts) -> Vec<Vec<u8>> {
         match self {
             Self::Segment(index) => {

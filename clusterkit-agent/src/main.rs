@@ -1,18 +1,20 @@
 //! `clusterkit-agent`: a node for an application that is another process, in any language.
 //!
-//! The agent is a reverse proxy that passes each request to the instance of the application that owns its key. This
-//! command runs three agents, each with its own Flask process, and takes the key `ann` from the path `/carts/ann`:
+//! The agent is a reverse proxy that passes each request to the instance of the application that
+//! owns its key. This command runs three agents, each with its own Flask process, and takes the key
+//! `ann` from the path `/carts/ann`:
 //!
 //! ```text
 //! clusterkit dev -- clusterkit-agent --stateless --key segment:1 -- sh -c 'exec flask run --port $PORT'
 //! ```
 //!
-//! The manual is in the repository, and its page "The agent" is the guide. The crate has no Cargo features.
+//! The manual is in the repository, and its page "The agent" is the guide. The crate has no Cargo
+//! features.
 //!
 //! # Source layout
 //!
-//! The agent uses `clusterkit`, whose proxy rules it shares, and for `--state` `clusterkit-objects`.
-//! This file starts and stops the parts:
+//! The agent uses `clusterkit`, whose proxy rules it shares, and for `--state`
+//! `clusterkit-objects`. This file starts and stops the parts:
 //!
 //! | module | job |
 //! | --- | --- |
@@ -73,14 +75,17 @@ use hooks::HttpHooks;
 use partitions::Partitions;
 use server::Server;
 
-/// The layer's span of a request has no fields, and would only cost time.
+/// The default log filter. It disables the tower layer's per-request span, which has no fields and
+/// would only cost time.
 const LOG_FILTER: &str = "info,openraft=warn,clusterkit::service::tower=warn";
 
-/// The delay before the application is restarted. It doubles unless the application has run for the longest one.
+/// The bounds of the delay before the application is restarted. The delay doubles with each
+/// restart, and is reset once the application has run for longer than the maximum delay.
 const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// The work of a node gets 60 % of this, which outlasts the default `handover_deadline`.
+/// The default time limit for a graceful shutdown. The node's work gets 60 % of it, which is longer
+/// than the default `handover_deadline`.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 
 #[global_allocator]
@@ -167,7 +172,8 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
         };
     }
     if matches!(stopped, Ok(StopCause::SecondSignal)) {
-        // As in a crash: a task that ended would let another node take over from an application that still runs.
+        // Exit at once, as in a crash. Ending the tasks would let another node take over while the
+        // application is still running.
         std::process::exit(1);
     }
     agent.proxy.drain().await;
@@ -194,12 +200,12 @@ struct Agent {
     proxy: Server,
     /// The local API, and its token.
     api: Option<(Server, String)>,
-    /// Cancelled when the flags are known to be those of the cluster. Until then, the node calls no hook and
-    /// serves no object to its application.
+    /// Cancelled once this agent's flags are known to match the cluster's. Until then, the node
+    /// calls no hook and serves no object to its application.
     agreed: CancellationToken,
-    /// Cancelled when they are known to differ.
+    /// Cancelled once this agent's flags are known to differ from the cluster's.
     refused: CancellationToken,
-    /// With `--state`, once the node has started.
+    /// The durable objects. They are set with `--state`, once the node has started.
     objects: Option<Objects>,
     alarms: Option<AlarmClock>,
     tasks: JoinSet<()>,
@@ -208,7 +214,7 @@ struct Agent {
 impl Agent {
     /// Opens the ports. They respond with 503 until the node has started.
     async fn bind(args: Args, settings: Settings) -> anyhow::Result<Self> {
-        // A request takes two files, and the node needs some, too.
+        // A request takes two file descriptors, and the node needs some too.
         let files = settings.network().open_file_limit();
         let connections = files.map_or(1 << 14, |file_limit| file_limit / 4);
         let workers = workers::start(connections).context("cannot start the worker threads")?;
@@ -269,8 +275,8 @@ impl Agent {
         Ok(Some(Child::spawn(command, &*directory, upstream).await?))
     }
 
-    /// Waits until the application exits. With `--state` it is restarted instead, also if it hangs, because
-    /// this node has replicas to serve.
+    /// Waits until the application exits. With `--state`, restarts the application instead whenever
+    /// it exits or hangs, because this node has replicas to serve.
     async fn supervise(&self, child: &mut Option<Child>) -> io::Result<ExitStatus> {
         let mut backoff = RESTART_BACKOFF_MIN;
         loop {
@@ -325,7 +331,8 @@ impl Agent {
             async move {
                 tokio::select! {
                     () = agreed.cancelled() => started.wait().await.on_change(change).await,
-                    // Nothing was copied, and the leave of this node waits for the cleanup.
+                    // Nothing was copied, so there is nothing to delete. The hook must still
+                    // return, because this node cannot leave before the cleanup is done.
                     () = refused.cancelled(), if change.stage == ChangeStage::Reverted => Ok(()),
                 }
             }
@@ -380,7 +387,8 @@ impl Agent {
                 })
             };
             if args.state {
-                // A cluster that refuses this agent must not have taken an object from it.
+                // The API opens only after the flags are accepted, so that an agent that the
+                // cluster refuses never writes an object.
                 self.tasks.spawn(agreed().map(move |()| open()));
             } else {
                 open();

@@ -1,7 +1,8 @@
 //! [`Partitions`]: hands each partition that this node owns to the application, and takes it back.
 //!
-//! One task for each partition holds a [`Delegation`] from before the hook `acquired` until the application has stopped
-//! its work: it has responded to `release`, has exited, or the last time that it was promised has passed.
+//! One task for each partition holds a [`Delegation`] from before the hook `acquired` until the
+//! application has stopped its work. That is the case when the application has responded to
+//! `release` or has exited, or when the last deadline that it was given has passed.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -29,16 +30,16 @@ pub(crate) struct Partitions {
     pub(crate) node: ClusterKit,
     pub(crate) application: Arc<Application>,
     pub(crate) hooks: HttpHooks,
-    /// With `--state`.
+    /// The durable objects, if the agent runs with `--state`.
     pub(crate) objects: Option<Objects>,
-    /// When the application has last renewed a lock that it has had for too long.
+    /// When the application last renewed a lock that it has held for too long.
     pub(crate) overdue_lock_at: watch::Sender<Option<Instant>>,
     slots: Vec<Slot>,
     /// Notified when the application has acquired a partition, or must release one.
     pub(crate) changes: watch::Sender<()>,
 }
 
-/// How the handlers of `api` get the partitions.
+/// The extractor through which the handlers in `api` get the partitions.
 pub(crate) type Agent = axum::extract::State<Arc<Partitions>>;
 
 #[derive(Default)]
@@ -71,7 +72,8 @@ impl Partitions {
         }
     }
 
-    /// Follows all partitions until the node stops. With `had_other_agent`, the application may believe that it owns some.
+    /// Follows the ownership of all partitions until the node stops. If `had_other_agent` is set,
+    /// the application may still believe that it owns partitions from an earlier agent.
     pub(crate) async fn run(self: Arc<Self>, had_other_agent: bool) {
         let partitions = Vec::from_iter(self.node.topology().partitions());
         if had_other_agent && let Ok(run) = self.application.current() {
@@ -91,7 +93,8 @@ impl Partitions {
         tasks.join_all().await;
     }
 
-    /// Waits until the application has the hook `release`. Otherwise its lack would show only when a partition returns.
+    /// Waits until the application has the hook `release`. Otherwise a missing hook would be
+    /// noticed only when a partition returns to this node.
     async fn find_release(&self) {
         let body = json!({ "partition": 0, "token": null, "lost": true });
         let _turn = self.slots[0].turn.lock().await;
@@ -170,7 +173,8 @@ impl Partitions {
         } else {
             None
         };
-        // The callers in a process that has ended would only keep others waiting.
+        // The locks are not handed over if the process has ended: their holders are gone, and would
+        // only keep other callers waiting.
         if let Some(loan) = loan.filter(|_| !run.has_ended()) {
             loan.hand_over().await;
         }
@@ -191,7 +195,8 @@ impl Partitions {
             }
         }
         drop(delegation);
-        // The next hook of this partition waits for an application that hangs. Other nodes do not.
+        // If the application hangs, the next hook of this partition waits for it. Other nodes do
+        // not wait, because the delegation has been dropped.
         let is_outdated = !released.await && self.hooks.is_required("release");
         slot.unreleased.send_replace(if is_outdated {
             Arc::downgrade(&run)
@@ -200,7 +205,8 @@ impl Partitions {
         });
     }
 
-    /// Tells `run` that another node may own `partition` already. Returns whether it has confirmed the end of its work.
+    /// Tells `run` that another node may own `partition` already. Returns whether it has confirmed
+    /// the end of its work.
     async fn release_lost(&self, run: &Run, partition: PartitionId, token: Option<Epoch>) -> bool {
         let body = json!({ "partition": partition, "token": token, "lost": true });
         tokio::select! {
@@ -219,7 +225,8 @@ impl Partitions {
         Some(Arc::clone(run))
     }
 
-    /// Waits until there is such an [`owner`](Self::owner).
+    /// Waits until a run has acquired `partition` with `token`, and returns that
+    /// [`owner`](Self::owner).
     pub(crate) async fn acquired(&self, partition: PartitionId, token: Epoch) -> Arc<Run> {
         let mut changes = self.slots[partition.index()].acquired.subscribe();
         loop {
@@ -230,12 +237,14 @@ impl Partitions {
         }
     }
 
-    /// Returns the fencing token of each acquired partition, and a time before which no other node will own any of them.
+    /// Returns the fencing token of each acquired partition, and a time before which no other node
+    /// will own any of them.
     pub(crate) fn promise(&self) -> (BTreeMap<usize, Epoch>, Option<Instant>) {
         let mut tokens = BTreeMap::new();
         let mut earliest = None;
         for (partition, slot) in self.slots.iter().enumerate() {
-            // Under the lock of the channel, so that `lend` sees the promise.
+            // The promise is recorded under the lock of the channel, so that `lend` is sure to see
+            // it.
             if let Some((delegation, _)) = &*slot.acquired.borrow()
                 && let Some(until) = delegation.valid_until()
             {
@@ -247,7 +256,8 @@ impl Partitions {
         (tokens, earliest)
     }
 
-    /// The hook of the node: has the application copy or delete a partition. The node retries it.
+    /// The node's partition hook, which tells the application to copy or delete a partition. The
+    /// node retries it after a failure.
     pub(crate) async fn on_change(&self, change: PartitionChange) -> HookResult {
         let partition = change.partition;
         let (name, body) = match change.stage {
@@ -265,7 +275,8 @@ impl Partitions {
         };
         let _turn = tokio::select! {
             biased;
-            // After the loss of all other replicas, the call can be outdated: the data is in use again.
+            // If all other replicas were lost, this node can be the primary again. The deletion is
+            // then outdated, because the data is in use.
             () = self.until_primary(partition), if name == "delete" => return Ok(()),
             turn = self.slots[partition.index()].turn.lock() => turn,
         };

@@ -1,5 +1,6 @@
-//! Requests between the instances of the application. They travel as messages of the cluster, so only members can send
-//! them, and the application needs no port for them. `api` takes them.
+//! Requests between the instances of the application. They travel as messages of the cluster, so
+//! only members can send them, and the application needs no port for them. The module `api` accepts
+//! them from the application.
 //!
 //! A message is one line of JSON, followed by the body.
 
@@ -26,7 +27,7 @@ use crate::problem::Problem;
 
 pub(crate) const PROTOCOL: &str = "agent";
 
-/// The limit of a request, and of a response.
+/// The maximum size of the body of a request or a response.
 pub(crate) const BODY_MAX_BYTES: usize = 8 << 20;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,8 +41,8 @@ struct RequestHead {
     /// The path below `peer`, with the query.
     target: String,
     content_type: Option<String>,
-    /// The receiver waits for the sender's topology. So a primary reads a partition only when its write set has the
-    /// node that copies it.
+    /// The sender's epoch. The receiver waits until its own topology has reached it, so a primary
+    /// reads a partition for a copy only once the copying node is in its write set.
     epoch: Epoch,
     /// The partition that the receiver must own.
     partition: Option<PartitionId>,
@@ -53,7 +54,8 @@ struct ResponseHead {
     content_type: Option<String>,
 }
 
-/// Sends a request to the application on `to`. With a `partition`, it runs only while that application owns it.
+/// Sends a request to the application on `to`. With a `partition`, it runs only while that
+/// application owns it.
 pub(crate) async fn send(
     partitions: &Partitions,
     to: &Node,

@@ -1,4 +1,5 @@
-//! [`Problem`]: an error response of the agent, in the form of a node's (see the manual's page "HTTP API").
+//! [`Problem`]: an error response of the agent, in the same format as a node's error responses (see
+//! the manual's page "HTTP API").
 
 use std::fmt::Display;
 use std::future::ready;
@@ -55,7 +56,7 @@ impl Problem {
         self.status == StatusCode::GATEWAY_TIMEOUT
     }
 
-    /// Returns what a service does for a request with `headers`.
+    /// Returns this error as the future of a service, in the protocol of a request with `headers`.
     pub(crate) fn refuse(self, headers: &HeaderMap) -> BoxFuture<'static, Result<Response, !>> {
         Box::pin(ready(Ok(self.respond(is_grpc(headers)))))
     }

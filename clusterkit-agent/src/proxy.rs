@@ -1,4 +1,5 @@
-//! The path of a client's request: to the owner of its key by [`OwnerLayer`], and there to the application.
+//! Routes a client's request: [`OwnerLayer`] forwards it to the owner of its key, whose agent
+//! passes it to the application.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ use crate::problem::Problem;
 use crate::server::Handler;
 use crate::sticky::{Sticky, set_cookie};
 
-/// The cluster port has the application's paths below this one, because it reserves `/v1`, `/health` and others.
+/// The prefix of the application's paths on the cluster port, which reserves `/v1`, `/health` and
+/// other paths for itself.
 const PREFIX: &str = "/app";
 
 /// How long a request waits for the hook `acquired`.
@@ -43,7 +45,8 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// What the layer and the application need of a request, whose target has [`PREFIX`] in between.
+/// The key of a request, for the layer, and its original target, for the application. While the
+/// request is routed, its target begins with [`PREFIX`].
 #[derive(Clone)]
 struct Routed {
     key: Option<Vec<u8>>,
@@ -62,14 +65,15 @@ struct Proxy {
     routes: Routes,
     sticky: Option<Sticky>,
     response_timeout: Option<Duration>,
-    /// Whether `--listen` is.
+    /// Whether `--listen` is a loopback address.
     is_on_loopback: bool,
     layer: OwnerLayer,
     /// Upgraded connections. The layer closes each when its ownership ends.
     tunnels: TaskTracker,
 }
 
-/// Serves forwarded requests and the `operator` on the cluster port, and returns what makes the handlers for `--listen`.
+/// Serves forwarded requests and the `operator` routes on the cluster port. Returns a function that
+/// creates the handler for each connection to `--listen`.
 pub(crate) fn start(
     partitions: &Arc<Partitions>,
     args: &Args,
@@ -77,7 +81,8 @@ pub(crate) fn start(
     operator: Router,
 ) -> impl Fn(SocketAddr) -> Handler + use<> {
     let key = |head: &Parts| head.extensions.get::<Routed>()?.key.clone();
-    // It lives as long as the process, and a request then copies only a reference.
+    // The proxy is leaked because it lives as long as the process. A request then copies only a
+    // reference.
     let proxy: &'static Proxy = Box::leak(Box::new(Proxy {
         partitions: Arc::clone(partitions),
         routes: args.routes(),
@@ -93,7 +98,8 @@ pub(crate) fn start(
         Ok::<_, !>(delivered.unwrap_or_else(|problem| problem.respond(is_grpc)))
     });
     let make_handler = move |client: Option<Client>| -> Handler {
-        // One for each connection, so that threads do not contend for its reference count.
+        // Each connection gets its own service, so that threads do not contend for a shared
+        // reference count.
         let to_owner = proxy.layer.layer(to_application);
         Box::new(move |request| {
             let (mut head, body) = request.into_parts();
@@ -123,8 +129,8 @@ pub(crate) fn start(
 }
 
 impl Proxy {
-    /// Finds the key of a request. A request without a `client` has arrived on the cluster port. Returns the cookie that
-    /// the response must set.
+    /// Finds the key of a request. A request without a `client` has arrived on the cluster port.
+    /// Returns the cookie that the response must set.
     fn prepare(
         &self,
         head: &mut Parts,
@@ -176,7 +182,8 @@ impl Proxy {
         Ok(cookie)
     }
 
-    /// Passes a request to the application of this node. One with a key runs under `guard` here.
+    /// Passes a request to the application of this node. A request with a key is already running
+    /// under `guard` at this point.
     async fn deliver(&self, request: Request) -> Result<Response, Problem> {
         let (mut head, body) = request.into_parts();
         let routed = head.extensions.remove::<Routed>();
@@ -210,7 +217,7 @@ impl Proxy {
         };
         rules::clean_foreign_response(&mut response);
         *response.version_mut() = Version::default();
-        // A forwarding node would not pass it on.
+        // Drop the reason phrase, because a forwarding node would not relay it either.
         response
             .extensions_mut()
             .remove::<hyper::ext::ReasonPhrase>();
@@ -252,7 +259,8 @@ impl Proxy {
     }
 }
 
-/// Sends `request`, and waits for the head of the response until `limit` after the end of the request.
+/// Sends `request`, and waits for the head of the response until `limit` after the end of the
+/// request.
 async fn send_within(run: &Run, request: Request, limit: Duration) -> Result<Response, Problem> {
     // The connection drops the body when it has sent all of it.
     let (uploading, uploaded) = oneshot::channel::<!>();
@@ -276,7 +284,7 @@ impl Client {
         Self { address, ip }
     }
 
-    /// Names this client in its request, and makes that fit for HTTP/1.1.
+    /// Adds this client's address to its request, and makes the request valid for HTTP/1.1.
     fn adapt(&self, head: &mut Parts) -> Result<(), Problem> {
         head.extensions.insert(ConnectInfo(self.address));
         // Servers trust this header from a loopback address, so its last element must be ours.

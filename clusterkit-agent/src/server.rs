@@ -28,7 +28,8 @@ use tokio_util::task::TaskTracker;
 use crate::problem::Problem;
 use crate::workers::batch_writes;
 
-/// How long requests may go on after the node has stopped: as long as a handover waits by default.
+/// How long requests may continue after the node has stopped. This is as long as a handover waits
+/// by default.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a connection may be without a request.
@@ -37,16 +38,19 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The delay after a failed `accept`, which would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How often a full port reports its limit. The status shows a limit only while it is reached again and again.
+/// How often a port that is at its connection limit reports this. The status shows a limit only
+/// while the reports keep coming.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client that overflows the listen backlog retries only after a second.
+/// The listen backlog. It is large because a client that overflows it retries only after a second.
 const BACKLOG: u16 = 4_096;
 
-/// The most streams of one HTTP/2 connection. A balancer or a gRPC channel has those of many clients.
+/// The maximum number of streams on one HTTP/2 connection. A load balancer or a gRPC channel
+/// carries the streams of many clients.
 const STREAMS_MAX: u32 = 4_096;
 
-/// The receive window of such a connection. It is 32 times that of a stream, so that a paused upload delays no other.
+/// The receive window of an HTTP/2 connection. It is 32 times the window of a stream, so that a
+/// paused upload delays no other stream.
 const WINDOW_BYTES: u32 = 32 << 20;
 
 /// The longest request line that nginx sends.
@@ -67,7 +71,8 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Listens at `address`, the value of `flag`. The `runtimes` take the clients in turn; those beyond `connections` wait.
+    /// Listens at `address`, the value of `flag`. Connections are assigned to the `runtimes`
+    /// round-robin. Once `connections` are open, further clients wait.
     pub(crate) async fn bind(
         flag: &str,
         address: &str,
@@ -96,7 +101,8 @@ impl Server {
         self.address
     }
 
-    /// Sets what makes the handler for the address of a client. Until then, requests get 503.
+    /// Sets the function that creates a handler from the address of a client. Until then, requests
+    /// get 503.
     pub(crate) fn serve(&self, make: impl Fn(SocketAddr) -> Handler + Send + Sync + 'static) {
         let _ = self.make_handler.set(Box::new(make));
     }
@@ -155,7 +161,8 @@ impl Server {
         let Some(Ok(Ok(is_http10))) = self.draining.run_until_cancelled(first_bytes).await else {
             return;
         };
-        // HTTP/1.0, the default of nginx, ends a response by closing. Only a reset tells the client that it was cut.
+        // HTTP/1.0, the default of nginx, ends a response by closing the connection. Only a TCP
+        // reset tells the client that the response was truncated.
         let socket = if is_http10 {
             SockRef::from(&stream).try_clone().ok()
         } else {
@@ -218,7 +225,8 @@ async fn is_http10(stream: &TcpStream) -> io::Result<bool> {
     Ok(line.is_some_and(|line| line.ends_with(b" HTTP/1.0\r")))
 }
 
-/// Returns a listener, and the address to announce. `:port` is every interface, with IPv6 if the machine has it.
+/// Returns a listener, and the address to announce. `:port` is every interface, with IPv6 if the
+/// machine has it.
 async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
     let listener = match address.strip_prefix(':').map(str::parse) {
         Some(Ok(port)) => match listen_dual_stack(port) {
@@ -238,7 +246,7 @@ async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
 fn listen_dual_stack(port: u16) -> io::Result<TcpListener> {
     let socket = TcpSocket::new_v6()?;
     SockRef::from(&socket).set_only_v6(false)?;
-    // On Windows, the option would let other processes take the port.
+    // On Windows, `SO_REUSEADDR` would let other processes take the port.
     socket.set_reuseaddr(cfg!(unix))?;
     socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
     socket.listen(BACKLOG.into())

@@ -1,5 +1,5 @@
-//! [`Sticky`]: for `--sticky`. The first agent that sees a request without a key gives it a cookie, which is its key from
-//! then on. `proxy` calls this before it routes.
+//! [`Sticky`]: for `--sticky`. The first agent that sees a request without a key gives it a cookie,
+//! which is its key from then on. `proxy` calls this before it routes.
 
 use std::str::FromStr;
 
@@ -12,13 +12,14 @@ use uuid::Uuid;
 #[derive(Clone, Debug)]
 pub(crate) struct Sticky {
     pub(crate) name: String,
-    /// Each begins with `; `.
+    /// The attributes of the cookie, each preceded by `; `.
     attributes: String,
 }
 
 const DEFAULT_ATTRIBUTES: [&str; 3] = ["Path=/", "HttpOnly", "SameSite=Lax"];
 
-/// Ends the name of the cookie for a browser that may have withheld the real one. It replaces that only if it stays missing.
+/// The name suffix of the provisional cookie, which is set when a browser may have withheld the
+/// real cookie. The provisional cookie replaces the real one only if the real one stays missing.
 const PROVISIONAL: &str = "-new";
 
 impl Sticky {
@@ -41,7 +42,8 @@ impl Sticky {
         header_value(format!("{name}={key}{}", self.attributes).into_bytes())
     }
 
-    /// Leaves the application only the first value of the cookie. A browser has one for each path and domain.
+    /// Removes all but the first value of the cookie from the request. A browser keeps a separate
+    /// value for each path and domain.
     pub(crate) fn keep_first(&self, head: &mut Parts) {
         let ours = || pairs(&head.headers).filter(|pair| self.is_ours(pair));
         let first = ours().find(|pair| name_of(pair) == self.name.as_bytes());
@@ -61,7 +63,8 @@ impl Sticky {
         headers.insert(COOKIE, header_value(line));
     }
 
-    /// Returns whether `SameSite` keeps the cookie from this request, as when a login or a payment returns by a form.
+    /// Returns whether `SameSite` makes the browser withhold the cookie from this request, as when
+    /// a login or payment site sends the user back with a form.
     fn may_be_withheld(&self, head: &Parts) -> bool {
         let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
         // Browsers send fetch metadata only over HTTPS and to localhost.
@@ -87,7 +90,8 @@ fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
         .map(<[u8]>::trim_ascii)
 }
 
-/// Adds `cookie` to the `headers` of a response. A shared cache must not give it to other clients.
+/// Adds `cookie` to the `headers` of a response, and forbids caching, because a shared cache must
+/// not give the cookie to other clients.
 pub(crate) fn set_cookie(headers: &mut HeaderMap, cookie: HeaderValue) {
     headers.append(SET_COOKIE, cookie);
     headers.insert(
@@ -116,7 +120,7 @@ impl FromStr for Sticky {
         let text = input::clean(text);
         let mut parts = text.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default().to_owned();
-        // The names of cookies and of headers have the same characters.
+        // Cookie names allow the same characters as header names.
         if name.parse::<HeaderName>().is_err() || HeaderValue::from_bytes(text.as_bytes()).is_err()
         {
             return Err("must be the name of a cookie, and any attributes after `;`");

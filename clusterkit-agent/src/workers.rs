@@ -1,6 +1,8 @@
-//! The threads that serve clients. Each has a runtime of its own, and its own connections to the application.
+//! The threads that serve clients. Each has a runtime of its own, and its own connections to the
+//! application.
 //!
-//! A request thus stays on one thread. On a shared runtime, the wake-ups between threads cost a good part of the rate.
+//! A request thus stays on one thread. On a shared runtime, the wake-ups between threads cost a
+//! good part of the throughput.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -12,10 +14,12 @@ use std::{io, thread};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::sleep;
 
-/// All share the node's table of guarded work, so more would gain little.
+/// The maximum number of workers. They all share the node's table of guarded work, so more workers
+/// would gain little.
 pub(crate) const WORKERS_MAX: usize = 8;
 
-/// A worker takes four files, which a small `ulimit -n` cannot spare.
+/// The minimum number of connections for each worker. A worker takes four file descriptors, which a
+/// small `ulimit -n` cannot spare.
 const CONNECTIONS_PER_WORKER_MIN: usize = 64;
 
 thread_local! {
@@ -27,8 +31,8 @@ pub(crate) fn current() -> usize {
     NUMBER.get()
 }
 
-/// Returns the runtime of everything but the clients. With `--state` it takes half of the cores, because the store, the
-/// WAL and the followers have threads of their own.
+/// Returns the runtime for everything except client connections. With `--state` it uses only half
+/// of the cores, because the store, the WAL and the followers have threads of their own.
 pub(crate) fn main_runtime(has_state: bool) -> io::Result<Runtime> {
     let mut builder = Builder::new_multi_thread();
     if has_state && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
@@ -39,7 +43,8 @@ pub(crate) fn main_runtime(has_state: bool) -> io::Result<Runtime> {
     builder.enable_all().build()
 }
 
-/// Starts a worker for each thread of the main runtime, to serve up to `connections`. They end with the process.
+/// Starts a worker for each thread of the main runtime, to serve up to `connections`. They end with
+/// the process.
 pub(crate) fn start(connections: usize) -> io::Result<Vec<Handle>> {
     let start = |number| {
         let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -56,17 +61,18 @@ pub(crate) fn start(connections: usize) -> io::Result<Vec<Handle>> {
     (1..=count.clamp(1, WORKERS_MAX)).map(start).collect()
 }
 
-/// A new timer costs a system call if it is the earliest of its runtime, and each request starts two.
+/// Keeps a short timer pending at all times. A new timer costs a system call if it is the earliest
+/// one in its runtime, and each request starts two timers.
 async fn keep_a_timer() {
     loop {
         sleep(Duration::from_millis(500)).await;
     }
 }
 
-/// Lets the other requests of this thread get as far as this one, which is about to write.
+/// Yields before a write, so that the other requests on this thread can reach their writes too.
 ///
-/// Their writes then follow each other: the peer is woken once for all, and system calls do not evict the code of
-/// the proxy from the caches in between.
+/// The writes then happen back to back: the peer is woken once for all of them, and system calls do
+/// not evict the proxy's code from the CPU caches between requests.
 pub(crate) async fn batch_writes() {
     // `yield_now` would also poll for I/O.
     let mut has_yielded = false;

@@ -1,7 +1,8 @@
 //! The clocks. No other file reads the time.
 //!
-//! The rules of `clusterkit-core` take the time as an argument, which a node reads from its [`Clock`]. Timeouts and
-//! intervals use [`now`], the clock of the async runtime. A simulation controls both.
+//! The rules of `clusterkit-core` take the time as an argument, which a node reads from its
+//! [`Clock`]. Timeouts and intervals use [`now`], the clock of the async runtime. A simulation
+//! controls both.
 #![allow(
     clippy::disallowed_methods,
     reason = "this is the file that reads clocks"
@@ -15,7 +16,7 @@ use clusterkit_core::time::{Instant, UnixMillis};
 /// The longest deadline. Longer ones are shortened to it, because they could overflow.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
 
-/// The longest sleep of a task that waits for the next time when it has something to do.
+/// The longest time for which a task sleeps while it waits for its next scheduled action.
 pub const SLEEP_MAX: Duration = Duration::from_secs(60);
 
 /// Returns the monotonic time of the async runtime.
@@ -42,19 +43,20 @@ pub fn wall() -> UnixMillis {
 ///
 /// Implement it to run nodes in simulated time. Both functions must be cheap.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// Returns the monotonic time. It never goes backwards, and should keep advancing while the machine is suspended.
+    /// Returns the monotonic time. It never goes backwards, and should keep advancing while the
+    /// machine is suspended.
     fn now(&self) -> Instant;
 
-    /// Returns the wall-clock time. It may jump in both directions. The lease of a node also expires when this clock
-    /// has passed its end.
+    /// Returns the wall-clock time. It may jump in both directions. The lease of a node also
+    /// expires when this clock has passed its end.
     fn wall(&self) -> UnixMillis;
 }
 
 /// The clocks of the operating system.
 ///
 /// The monotonic time begins when this value is created. It does not stop when a test pauses the
-/// clock of the async runtime, because a lease must be as old for the node as for the application. It
-/// includes the time for which the machine was suspended: on Linux, it is `CLOCK_BOOTTIME`.
+/// clock of the async runtime, because a lease must be as old for the node as for the application.
+/// It includes the time for which the machine was suspended: on Linux, it is `CLOCK_BOOTTIME`.
 #[derive(Clone, Copy, Debug)]
 pub struct SystemClock {
     start: Duration,
@@ -84,7 +86,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// Returns the time since a fixed moment, suspends included. The clock of the standard library leaves them out.
+/// Returns the time since a fixed moment, suspends included. The clock of the standard library
+/// leaves them out.
 #[cfg(unix)]
 fn uptime() -> Duration {
     use nix::time::ClockId;
@@ -102,11 +105,11 @@ fn uptime() -> Duration {
     START.get_or_init(std::time::Instant::now).elapsed()
 }
 
-/// Detects suspends, during which a [`Clock`] advances and the clock of the async runtime does not. An age that was
-/// measured by the runtime is too low if it spans a suspend.
+/// Detects suspends, during which a [`Clock`] advances and the clock of the async runtime does not.
+/// An age that was measured by the runtime is too low if it spans a suspend.
 #[derive(Debug, Default)]
 pub struct SuspendDetector {
-    /// Both clocks at the last call.
+    /// The readings of both clocks at the last call.
     last: Option<(Instant, tokio::time::Instant)>,
     resumed_at: Instant,
 }
@@ -158,12 +161,13 @@ impl Stopwatch {
     }
 }
 
-/// A moment whose age includes suspends of the machine, which only the wall clock counts everywhere.
+/// A point in time whose age includes the time for which the machine was suspended. Only the wall
+/// clock counts that time on every platform.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp {
     /// The time of the async runtime.
     pub at: tokio::time::Instant,
-    /// Unlike `at`, never simulated.
+    /// The real monotonic time. Unlike `at`, it is never simulated.
     monotonic: std::time::Instant,
     wall: SystemTime,
 }
@@ -182,7 +186,8 @@ impl Stamp {
     /// Returns the time since this moment.
     #[must_use]
     pub fn age(&self) -> Duration {
-        // The wall clock is read within the monotonic one, so a delay between two readings is not taken for a suspend.
+        // The two readings of the monotonic clock enclose those of the wall clock, so a delay
+        // between readings is not mistaken for a suspend.
         let by_wall = self.wall.elapsed().unwrap_or_default();
         self.at.elapsed() + by_wall.saturating_sub(self.monotonic.elapsed())
     }

@@ -1,4 +1,5 @@
-//! Commands as log entries: the checks before one is proposed, and applying one that is committed.
+//! Commands as log entries: checks a command before it is proposed, and applies it once it is
+//! committed.
 //!
 //! `clusterkit-raft` and external [engines](crate::engine) share these rules.
 
@@ -21,19 +22,20 @@ use crate::tasks::panic_message;
 /// The largest encoded command that can be proposed, in bytes (4 MiB).
 pub const COMMAND_MAX_BYTES: usize = 4 << 20;
 
-/// The largest total size of the keys and values of custom data, in bytes (64 MiB). The leader rejects a write that
-/// would grow the data beyond it.
+/// The largest total size of the keys and values of custom data, in bytes (64 MiB). The leader
+/// rejects a write that would grow the data beyond it.
 pub const DATA_TOTAL_MAX_BYTES: usize = 64 << 20;
 
-/// A sleeping task holds its view, and so the values that have been replaced since. These limits keep them below 1 MiB:
-/// all tasks wake after this many entries, and when a larger value is replaced.
+/// A sleeping task holds its view, which keeps values alive that have since been replaced. These
+/// two limits keep that memory below 1 MiB: all tasks are woken every `QUIET_ENTRIES` entries, and
+/// whenever a value larger than `QUIET_VALUE_BYTES` is replaced.
 const QUIET_ENTRIES: u64 = 256;
 const QUIET_VALUE_BYTES: usize = 4 << 10;
 
 /// Encodes `command`, if every member knows it and it fits in an entry.
 pub fn encode(command: &Command, state: &ClusterState) -> Result<Bytes, ProposeError> {
-    // The feature level never falls, so a command that an old state allows is allowed. Every running build knows
-    // the commands of the floor.
+    // The feature level never falls, so a command that an outdated `state` allows is still allowed.
+    // Every running build knows the commands of the floor.
     let needed = command.needs_level();
     let current = state.feature_level().max(FLOOR);
     if needed > current {
@@ -51,7 +53,8 @@ pub fn encode(command: &Command, state: &ClusterState) -> Result<Bytes, ProposeE
     Ok(bytes.into())
 }
 
-/// Checks that the custom data has room for a value of `value_bytes` under `key`. Returns the room before that write.
+/// Checks that the custom data has room for a value of `value_bytes` under `key`. Returns the
+/// number of bytes that are free before that write.
 pub fn check_quota(state: &ClusterState, key: &str, value_bytes: usize) -> Result<usize, Rejected> {
     let before = state.data_bytes();
     let replaced = state
@@ -69,8 +72,9 @@ pub fn check_quota(state: &ClusterState, key: &str, value_bytes: usize) -> Resul
     Ok(DATA_TOTAL_MAX_BYTES.saturating_sub(before))
 }
 
-/// Applies the entry at `index`. After an error, `state` must not be used any more. Calls `concerns_all` unless the
-/// entry changes only custom data. The result has the events only if `has_proposer`.
+/// Applies the entry at `index`. After an error, `state` must not be used any more. Calls
+/// `concerns_all` unless the entry changes only custom data. The result includes the events only if
+/// `has_proposer` is set.
 pub fn apply(
     state: &mut Arc<ClusterState>,
     plans: &mut PlanHistory,

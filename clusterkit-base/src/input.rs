@@ -1,8 +1,9 @@
 //! Normalises input as people type and save it: variables, flags, files and requests.
 //!
-//! Nodes, clients and the command line all read their input through these functions. Each one ignores white space and
-//! quotes around a value. An error is the description of a valid value, for the `limit` of a
-//! [`ConfigError`](clusterkit_core::config::ConfigError). Keys and values of users are data, and are never normalised.
+//! Nodes, clients and the command line all read their input through these functions. Each one
+//! ignores white space and quotes around a value. An error is the description of a valid value, for
+//! the `limit` of a [`ConfigError`](clusterkit_core::config::ConfigError). Keys and values of users
+//! are data, and are never normalised.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -14,8 +15,9 @@ use clusterkit_core::text::{canonical_name, is_blank};
 pub use clusterkit_core::text::{clean, escaped};
 use jiff::{Span, SpanRelativeTo};
 
-/// Returns whether the environment variable `name` is treated as set with `value`. It is not if it is blank, or if it
-/// is a `*PORT` that Kubernetes has injected for a Service; the latter logs a warning.
+/// Returns whether the environment variable `name` with `value` counts as set. It counts as unset
+/// if it is blank, or if it is a `*PORT` variable that Kubernetes has injected for a Service. The
+/// latter case logs a warning.
 #[must_use]
 pub fn is_set(name: &OsStr, value: &OsStr) -> bool {
     let name = name.to_string_lossy();
@@ -36,7 +38,7 @@ pub fn is_set(name: &OsStr, value: &OsStr) -> bool {
 /// Returns a name or another free text without the white space and the quotes around it.
 ///
 /// # Errors
-/// It is in curly quotes, which a shell passes on as a part of the value.
+/// The text is in curly quotes, which a shell passes on as a part of the value.
 pub fn value(text: &str) -> Result<&str, &'static str> {
     let value = clean(text);
     if canonical_name(value) != value {
@@ -48,7 +50,8 @@ pub fn value(text: &str) -> Result<&str, &'static str> {
 /// Returns a name, as [`value`] does.
 ///
 /// # Errors
-/// As [`value`]. Also if it ends with a comment, which systemd and Docker pass on from a file of variables.
+/// As [`value`]. Also fails if the text ends with a comment, which systemd and Docker pass on from
+/// an environment file.
 pub fn name(text: &str) -> Result<&str, &'static str> {
     let name = value(text)?;
     let mut later_words = name.split(is_blank).skip(1);
@@ -116,7 +119,8 @@ pub fn address(text: &str) -> String {
     let bare = schemes.find_map(|scheme| strip_prefix(text, scheme));
     let bare = bare.unwrap_or(text);
     let bare = match bare.split_once('/') {
-        // A further address must not vanish with the path.
+        // Strip the path only if no further address follows it, which would silently be dropped
+        // too.
         Some((authority, path)) if !path.contains(separates_words) => authority,
         _ => bare,
     };
@@ -168,7 +172,8 @@ pub fn millis(text: &str) -> Result<Duration, &'static str> {
 #[cfg(feature = "sizes")]
 pub fn bytes<T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
     let text = clean(text);
-    // `bytesize` drops the fraction of `1.5` or `1.500`, which lack their unit, and saturates on overflow.
+    // `bytesize` drops the fraction of `1.5` or `1.500`, which lack their unit, and saturates on
+    // overflow.
     let has_unit = text
         .trim_end_matches(['b', 'B'])
         .ends_with(char::is_alphabetic);
@@ -215,10 +220,11 @@ pub fn text_file(content: &[u8]) -> Result<Cow<'_, str>, &'static str> {
     Ok(text)
 }
 
-/// Checks that a JSON body has no byte order mark, which a JSON parser would report only as a syntax error.
+/// Checks that a JSON body has no byte order mark, which a JSON parser would report only as a
+/// syntax error.
 ///
 /// # Errors
-/// It has one.
+/// The body has a byte order mark.
 pub fn check_json_encoding(body: &[u8]) -> Result<(), &'static str> {
     match encoding_rs::Encoding::for_bom(body) {
         Some(_) => Err("JSON in UTF-8 without a byte order mark"),

@@ -1,9 +1,12 @@
-//! The outside world of ClusterKit: clocks, tasks, the network, the disk and the encoding of records.
+//! The outside world of ClusterKit: clocks, tasks, the network, the disk and the encoding of
+//! records.
 //!
-//! **This crate is internal, and any release may change it.** Its API is the items that `clusterkit` and
-//! `clusterkit-client` re-export, among them the traits for a storage, a transport and a control plane.
+//! **This crate is internal, and any release may change it.** Its API is the items that
+//! `clusterkit` and `clusterkit-client` re-export, among them the traits for a storage, a transport
+//! and a control plane.
 //!
-//! Every other crate reaches the outside world through this one, so the simulator replaces it in one place.
+//! Every other crate reaches the outside world through this one, so the simulator replaces it in
+//! one place.
 //!
 //! # Cargo features
 //!

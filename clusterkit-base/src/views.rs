@@ -1,7 +1,7 @@
 //! The view that this node publishes: the applied state and the current leader.
 //!
-//! The state machine updates the view after every batch, and `clusterkit-raft` also updates it when the metrics
-//! of Raft change. This module also decides when this node may act as the leader.
+//! The state machine updates the view after every batch, and `clusterkit-raft` also updates it when
+//! the metrics of Raft change. This module also decides when this node may act as the leader.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,19 +25,22 @@ type Subjects = BTreeMap<Option<String>, watch::Sender<()>>;
 pub struct ViewCell {
     /// The member whose topology is published.
     this: AtomicU64,
-    /// The current view, for readers that need no lock. Invariant: never older than that of `sender`.
+    /// The current view, for lock-free reads. Invariant: it is never older than the view in
+    /// `sender`.
     newest: ArcSwap<View>,
     sender: watch::Sender<Arc<View>>,
-    /// Those who wait for the cluster, by the key of custom data that concerns them too.
+    /// The tasks that wait for a change of the cluster, grouped by the key of custom data that they
+    /// also watch.
     subjects: Mutex<Subjects>,
-    /// Whether the next state differs in more than custom data.
+    /// Whether the next state differs in more than custom data, so that it must wake every waiting
+    /// task.
     wakes_all: AtomicBool,
     committed: AtomicU64,
     role: Mutex<Role>,
     /// A leader that Raft does not report yet. Takes precedence until `role` has caught up.
     early: Mutex<Role>,
     clock: Arc<dyn WallClock>,
-    /// The state has only the identity of a custom hash. The topology gets its function from here.
+    /// The custom hash function for the topology. The state records only the identity of that hash.
     key_hasher: OnceLock<CustomHash>,
 }
 
@@ -48,8 +51,8 @@ pub struct Role {
     pub leader: Option<RaftId>,
     /// The term of that leader.
     pub term: u64,
-    /// Set while this node is the leader. It acts as the leader only after it has applied this log index, so
-    /// that its decisions include everything that the previous leader committed.
+    /// Set while this node is the leader. It acts as the leader only after it has applied this log
+    /// index, so that its decisions include everything that the previous leader committed.
     pub ready_at: Option<u64>,
 }
 
@@ -102,7 +105,8 @@ impl ViewCell {
         Arc::clone(&found.expect("invariant: the sender lives as long as `self`"))
     }
 
-    /// As [`Self::changed`], but sleeps through changes of custom data, except those of `key`.
+    /// Like [`Self::changed`], but is not woken by changes of custom data, except by changes of
+    /// `key`.
     pub async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
         let mut woken = self
             .lock_subjects()
@@ -116,7 +120,7 @@ impl ViewCell {
         self.current()
     }
 
-    /// Records that the next state concerns everyone who waits.
+    /// Records that the next published state must wake every waiting task.
     pub fn wake_all_next(&self) {
         self.wakes_all.store(true, Ordering::Relaxed);
     }
@@ -149,7 +153,7 @@ impl ViewCell {
         });
     }
 
-    /// Gives this and all later topologies the function of their custom hash.
+    /// Sets the custom hash function of the current topology and of all later ones.
     pub fn set_key_hasher(&self, own: CustomHash) {
         self.key_hasher.get_or_init(|| own);
         self.publish(|view| {
@@ -202,7 +206,8 @@ impl ViewCell {
         self.publish(|_| false);
     }
 
-    /// Publishes that another member leads in `term`. Raft reports that only after an fsync, which may hang.
+    /// Publishes that another member leads in `term`. Raft reports that only after an fsync, which
+    /// may hang.
     pub fn publish_early(&self, leader: RaftId, term: u64) {
         let known = self.read(|view| (view.leadership.term, view.leadership.leader.is_some()));
         if known < (term, true) {

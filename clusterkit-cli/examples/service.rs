@@ -1,4 +1,5 @@
-//! The smallest application for `clusterkit dev`: a node that reads its options from the environment.
+//! The smallest application for `clusterkit dev`: a node that reads its options from the
+//! environment.
 
 use clusterkit::{ClusterKit, Options};
 

@@ -1,4 +1,5 @@
-//! [`Cluster`]: sends each request to the nodes that the user named, in order, until one with a quorum responds.
+//! [`Cluster`]: sends each request to the nodes that the user named, in order, until one with a
+//! quorum responds.
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
@@ -54,7 +55,8 @@ async fn find(http: &HttpClient) -> Result<String, Failure> {
     for address in USUAL {
         let request = HttpRequest::get("/v1/status").timeout(PROBE_TIMEOUT);
         let response = http.send(address, request).await;
-        // Another service may listen there. A node sends one of these documents, even if it rejects the request.
+        // Another service may be listening there. A node responds with a status or a problem
+        // document, even if it rejects the request.
         let is_node = response.is_ok_and(|response| {
             response.problem().is_some() || response.json::<StatusDocument>(address).is_ok()
         });
@@ -75,7 +77,8 @@ fn token_in(path: &Path) -> std::io::Result<String> {
     Ok(token.map_err(std::io::Error::other)?.to_string())
 }
 
-/// Reads the token in `path`. A node writes this file at startup, so a missing file is retried while `may_wait`.
+/// Reads the token in `path`. A node writes this file at startup, so a missing file is retried
+/// while `may_wait`.
 async fn read_token(path: &Path, may_wait: impl Fn() -> bool) -> Result<String, Failure> {
     let mut is_announced = false;
     loop {
@@ -124,7 +127,8 @@ impl Cluster {
         self.token_file.is_some()
     }
 
-    /// With `waits`, `--timeout` applies to the whole command, otherwise to each request.
+    /// Creates the handle from the global options. If `waits` is set, `--timeout` applies to the
+    /// whole command, otherwise to each request.
     pub(crate) async fn new(common: &Common, waits: bool) -> Result<Self, Failure> {
         let waited = Stopwatch::start();
         let may_wait = || waits && common.timeout.is_none_or(|limit| waited.elapsed() < limit);
@@ -166,14 +170,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the ids of the members, none if the node does not know them.
+    /// Returns the ids of the members, or an empty list if the node does not know them.
     pub(crate) async fn member_ids(&self) -> Vec<String> {
         let found = self.get::<NodeListDocument>("/v1/nodes").await;
         let members = found.into_iter().flat_map(|found| found.read.nodes);
         members.map(|member| member.node.id.to_string()).collect()
     }
 
-    /// Sends all further requests to the node with the most up-to-date Raft log. All named nodes must respond.
+    /// Sends all further requests to the node with the most up-to-date Raft log. All named nodes
+    /// must respond.
     pub(crate) async fn select_most_up_to_date(&self) -> Result<(), Failure> {
         let http = self.http();
         let nodes = self.nodes.borrow().clone();
@@ -191,7 +196,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the first of the nodes whose external control plane works, with the name of that.
+    /// Returns the first node whose external control plane works, and the name of that control
+    /// plane.
     pub(crate) async fn node_without_outage(&self) -> Option<(String, String)> {
         let http = self.http();
         let nodes = self.nodes.borrow().clone();
@@ -224,7 +230,8 @@ impl Cluster {
         self.client.borrow().1.clone()
     }
 
-    /// Reads the token again, because a node writes a new one into its data directory each time it starts.
+    /// Reads the token again, because a node writes a new one into its data directory each time it
+    /// starts.
     fn reload_token(&self) {
         let read = self.token_file.as_deref().map(token_in);
         let Some(Ok(token)) = read else { return };
@@ -249,7 +256,8 @@ impl Cluster {
         self.nodes.borrow_mut().truncate(1);
     }
 
-    /// Returns whether no connection to the first node can be made. A node that responds with an error still runs.
+    /// Returns whether no connection to the first node can be made. A node that responds with an
+    /// error still runs.
     pub(crate) async fn is_gone(&self) -> bool {
         let node = self.nodes.borrow().first().cloned().unwrap_or_default();
         let request = HttpRequest::get("/v1/live").timeout(self.request_timeout);
@@ -259,7 +267,8 @@ impl Cluster {
         )
     }
 
-    /// Checks the readiness of the first node at `path`. Readiness is per node, so there is no fallback.
+    /// Checks the readiness of the first node at `path`. Readiness is per node, so there is no
+    /// fallback.
     pub(crate) async fn ready(&self, path: &str) -> Result<Document<ReadyDocument>, Failure> {
         let node = self.nodes.borrow().first().cloned().unwrap_or_default();
         let request = HttpRequest::get(path).timeout(self.request_timeout);
@@ -299,8 +308,8 @@ impl Cluster {
             .ok_or_else(|| Failure::Refused(String::from("the resource no longer exists")))
     }
 
-    /// Polls until `left` returns `None` or its resource no longer exists. Prints the remaining work when it changes,
-    /// but only periodically if just the numbers do.
+    /// Polls until `left` returns `None` or its resource no longer exists. Prints the remaining
+    /// work when it changes, but only periodically if just the numbers in it change.
     pub(crate) async fn wait_while(
         &self,
         left: impl AsyncFn() -> Result<Option<String>, Failure>,
@@ -349,7 +358,7 @@ impl Cluster {
         self.decode(self.send(method, path, with_body).await?)
     }
 
-    /// Says so if the last response came from a node without a quorum.
+    /// Prints a notice if the last response came from a node without a quorum.
     pub(crate) fn tell_if_stale(&self) {
         if self.is_stale.get() && self.format != Format::Json {
             output::tell("No quorum. This is the node's last known state.");
@@ -363,7 +372,8 @@ impl Cluster {
         nodes.rotate_left(index.unwrap_or_default());
     }
 
-    /// Prefers the first node with a quorum. Another one may take the whole timeout, and leave the outcome of a change unknown.
+    /// Prefers the first node with a quorum. A node without one may use up the whole timeout, and
+    /// leave the outcome of a change unknown.
     async fn prefer_quorum(&self) {
         let http = self.http();
         let nodes = self.nodes.borrow().clone();
@@ -376,8 +386,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a request to each node in turn, until one responds. A read takes the response of a node without a quorum only
-    /// if there is no other. `build` adds headers and the body.
+    /// Sends a request to each node in turn, until one responds. A read uses the response of a node
+    /// without a quorum only if no other node responds. `build` adds headers and the body.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -486,7 +496,8 @@ impl Cluster {
         }
     }
 
-    /// Prints the response unchanged with `--format json`, otherwise the text that `write` renders from it.
+    /// Prints the response unchanged with `--format json`, otherwise the text that `write` renders
+    /// from it.
     pub(crate) fn show<T>(&self, document: &Document<T>, write: impl FnOnce(&T) -> String) {
         match self.format {
             Format::Json => output::say_json(String::from_utf8_lossy(document.response.body())),

@@ -1,4 +1,5 @@
-//! The outcome of a command. Scripts rely on the exit codes: the manual's page "The CLI" lists them.
+//! The outcome of a command. Scripts rely on the exit codes: the manual's page "The CLI" lists
+//! them.
 
 use std::fmt;
 use std::process::ExitCode;

@@ -11,9 +11,10 @@
 //!
 //! # Source layout
 //!
-//! `args` defines the commands and their options. In `commands`, `inspect` only reads, `change` changes the cluster,
-//! `data` handles custom data, tokens and the CA, `new` writes a service, `dev` runs one as a local cluster, and `run`
-//! supervises one node. `cluster` sends the requests. There is no cluster logic here: the nodes validate, plan and explain.
+//! `args` defines the commands and their options. In `commands`, `inspect` only reads, `change`
+//! changes the cluster, `data` handles custom data, tokens and the CA, `new` writes a service,
+//! `dev` runs one as a local cluster, and `run` supervises one node. `cluster` sends the requests.
+//! There is no cluster logic here: the nodes validate, plan and explain.
 
 mod args;
 mod bounded;
@@ -28,7 +29,8 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
 use clap_complete::CompleteEnv;
-// Only the SQLite template needs it. Cargo would call it unused when it builds no more than the unit tests.
+// Only the SQLite template needs this dependency. Without the import, Cargo would report it as
+// unused when it builds only the unit tests.
 #[cfg(test)]
 use clusterkit_sqlite as _;
 
@@ -46,7 +48,7 @@ fn main() -> ExitCode {
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => {
-            // The message quotes the refused argument.
+            // The message is escaped because it quotes the rejected argument.
             output::tell(output::escaped_lines(error.to_string().trim_end()));
             return ExitCode::from(2);
         }
@@ -112,7 +114,7 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         }
     }
     let cluster = Cluster::new(&common, command.waits()).await?;
-    // The status says so itself.
+    // The output of `status` already says when it is stale.
     let tells_if_stale = !matches!(command, Command::Status(_));
     let answer = match command {
         Command::Status(args) => commands::inspect::status(&cluster, &args).await,

@@ -22,8 +22,8 @@ pub(crate) fn is_json() -> bool {
     IS_JSON.load(Ordering::Relaxed)
 }
 
-/// Returns whether the reader of standard output has gone. A command still finishes, for its effect and its exit code,
-/// unless it would print for ever.
+/// Returns whether the reader of standard output has closed the pipe. A command then still runs to
+/// its end, for its effect and its exit code, unless it would print forever.
 pub(crate) fn is_closed() -> bool {
     IS_CLOSED.load(Ordering::Relaxed)
 }
@@ -62,7 +62,7 @@ pub(crate) fn write(bytes: &[u8]) {
     }
 }
 
-/// Prints text whose loss must not end the command.
+/// Prints text to standard output, and ignores errors: losing this text must not end the command.
 pub(crate) fn note(text: impl Display) {
     let _ = std::io::stdout().write_all(line(&text.to_string()).as_bytes());
 }
@@ -101,8 +101,8 @@ pub(crate) fn ask(question: &str) -> Option<bool> {
     Some(matches!(&*answer.trim().to_ascii_lowercase(), "y" | "yes"))
 }
 
-/// Formats rows as a table, and escapes its cells. `heads` are the column titles; a trailing `#` marks a numeric
-/// column.
+/// Formats rows as a table, and escapes its cells. `heads` are the column titles; a trailing `#`
+/// marks a numeric column.
 pub(crate) fn table(heads: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(NOTHING);

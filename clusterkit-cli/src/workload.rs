@@ -1,4 +1,5 @@
-//! [`Workload`]: the StatefulSet or Deployment of the pod in which this command runs, read with the pod's service account.
+//! [`Workload`]: the StatefulSet or Deployment of the pod in which this command runs, read with the
+//! pod's service account.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -25,7 +26,7 @@ const VARIABLE: &str = "CLUSTERKIT_WORKLOAD";
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A pod that has been down for less may just be restarting.
+/// How long a pod must be down to count as stuck. Before that, it may just be restarting.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Default, Deserialize)]
@@ -153,7 +154,8 @@ impl Workload {
         suffix.strip_prefix('-')?.parse().ok()
     }
 
-    /// Returns the `members` that Kubernetes will not start again, or `None` if they are not named after its numbered pods.
+    /// Returns the `members` that Kubernetes will not start again, or `None` if they are not named
+    /// after its numbered pods.
     pub(crate) fn surplus<'a>(&self, members: &'a [String]) -> Option<Vec<&'a str>> {
         let kept = self.spec.ordinals.start..self.spec.ordinals.start + self.size();
         let surplus = members.iter().filter(|node| {
@@ -164,7 +166,8 @@ impl Workload {
             .then(|| surplus.map(String::as_str).collect())
     }
 
-    /// Returns whether the pod `node` has the newest revision of an unfinished rollout, if the status of the workload tells.
+    /// Returns whether the pod `node` has the newest revision of an unfinished rollout, or `None`
+    /// if the status of the workload does not show that.
     fn is_updated(&self, node: &str) -> Option<bool> {
         let status = &self.status;
         if !self.is_stateful() {
@@ -176,7 +179,8 @@ impl Workload {
             let newest = progress.message.split('"').nth(1)?;
             return Some(node.rsplit_once('-')?.0 == newest);
         }
-        // A rollout updates the highest ordinals first. After it is taken back, those are the outdated ones.
+        // A rollout updates the highest ordinals first. After a rollback, those pods are the
+        // outdated ones.
         let first_updated =
             (self.spec.ordinals.start + self.size()).saturating_sub(status.updated_replicas);
         let ordinal = self.ordinal(node)?;
@@ -186,8 +190,8 @@ impl Workload {
         Some(ordinal >= first_updated)
     }
 
-    /// Returns what ends the trouble of a cluster with these `members`, of which some are `failing`, if Kubernetes does not
-    /// end it by itself.
+    /// Returns advice on how to repair a cluster with these `members`, some of which are `failing`.
+    /// Returns `None` if Kubernetes repairs it by itself.
     fn advice(&self, members: &[String], failing: &[String]) -> Option<String> {
         let Metadata {
             name, namespace, ..
@@ -245,7 +249,8 @@ impl Workload {
         ))
     }
 
-    /// Returns the arguments of `kubectl` that give `pods` the newest revision, and keep their data.
+    /// Returns the arguments of `kubectl` that give `pods` the newest revision, and keep their
+    /// data.
     fn update_command(&self, pods: &str) -> String {
         if self.is_stateful() {
             format!("delete pods {pods}")
@@ -271,8 +276,8 @@ const STALLED: &str = "A rollout is unfinished. If its newest revision is the on
                        status again.\nOnly if the pods of an older revision crash, this updates \
                        them and keeps their data:";
 
-/// In a pod, prints the `kubectl` command that may end an outage or a stalled rollout. `found` is `None` if the node does
-/// not respond.
+/// In a pod, prints the `kubectl` command that may end an outage or a stalled rollout. `found` is
+/// `None` if the node does not respond.
 pub(crate) async fn advise(found: Option<(&Cluster, &StatusDocument)>) {
     let is_due = found.is_none_or(|(_, status)| may_be_stuck(status));
     let Some(name) = Workload::configured().filter(|_| is_due) else {
@@ -306,7 +311,8 @@ fn may_be_stuck(status: &StatusDocument) -> bool {
     }) || status.state == "unavailable"
 }
 
-/// Returns the members that flap, or do not respond. Without a quorum, the status does not know which ones are down.
+/// Returns the members that flap, or do not respond. Without a quorum, the status does not know
+/// which ones are down.
 async fn failing(cluster: &Cluster, status: &StatusDocument) -> Vec<String> {
     let Ok(found) = cluster.get::<NodeListDocument>("/v1/nodes").await else {
         return Vec::new();
@@ -323,7 +329,8 @@ async fn failing(cluster: &Cluster, status: &StatusDocument) -> Vec<String> {
     join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Returns `statefulset/NAME` or `deployment/NAME` for any spelling of `kubectl`, such as `sts/kv` or `deployments.apps kv`.
+/// Returns `statefulset/NAME` or `deployment/NAME` for any spelling that `kubectl` accepts, such as
+/// `sts/kv` or `deployments.apps kv`.
 fn canonical(typed: &str) -> Option<String> {
     let (kind, name) = typed.split_once('/').or_else(|| typed.split_once(' '))?;
     let kind = kind.trim();

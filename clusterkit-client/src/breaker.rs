@@ -1,7 +1,8 @@
-//! A per-node circuit breaker, so that an unreachable node costs one timeout instead of one per call.
+//! A per-node circuit breaker, so that an unreachable node costs one timeout instead of one per
+//! call.
 //!
-//! One call at a time probes such a node, with exponential backoff. The other calls take their next candidate, or wait
-//! for a newer topology.
+//! One call at a time probes such a node, with exponential backoff. The other calls take their next
+//! candidate, or wait for a newer topology.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,7 +23,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 struct Contact {
     /// When it last responded to any call.
     answered: Option<Instant>,
-    /// When a call may next probe the node, and the current backoff. `None` while the node is reachable.
+    /// When a call may next probe the node, and the current backoff. `None` while the node is
+    /// reachable.
     next: Option<(Instant, Duration)>,
 }
 
@@ -61,8 +63,8 @@ impl CircuitBreaker {
         self.lock().insert(node, contact);
     }
 
-    /// Records that `node` did not respond to a request sent at `sent`. If it has responded to another one since, only
-    /// that request was slow.
+    /// Records that `node` did not respond to a request sent at `sent`. If it has responded to
+    /// another one since, only that request was slow.
     pub(crate) fn record_no_response(&self, node: RaftId, sent: Instant) {
         let mut nodes = self.lock();
         let contact = nodes.entry(node).or_default();

@@ -13,9 +13,9 @@ const WINDOW: Duration = Duration::from_secs(10);
 
 /// Limits the unsuccessful retries of a client, across all its calls.
 ///
-/// A call that finds the budget exhausted does not fail. It waits for the budget to refill, for a new route, or for its
-/// deadline. An attempt is a retry only if the call has already tried that node since the route last changed or a node
-/// responded that the key has moved.
+/// A call that finds the budget exhausted does not fail. It waits for the budget to refill, for a
+/// new route, or for its deadline. An attempt is a retry only if the call has already tried that
+/// node since the route last changed or a node responded that the key has moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
@@ -71,10 +71,12 @@ impl Budget {
         }
     }
 
-    /// Withdraws one retry, and returns whether one was available. `calls` is the client's call counter.
+    /// Withdraws one retry, and returns whether one was available. `calls` is the client's call
+    /// counter.
     pub(crate) fn take(&self, calls: &AtomicU64) -> bool {
         let mut account = self.account.lock().unwrap_or_else(PoisonError::into_inner);
-        // Under the lock, no thread sees an earlier count than the last one did.
+        // The counter is read under the lock, so that no thread sees a lower count than the
+        // previous thread did.
         let calls = calls.load(Ordering::Relaxed);
         let now = clock::now();
         let windows =

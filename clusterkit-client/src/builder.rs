@@ -62,8 +62,8 @@ impl ClientBuilder {
         }
     }
 
-    /// Sets how long [`connect`](Self::connect) keeps retrying unavailable seeds. Default 0: it tries
-    /// every seed once.
+    /// Sets how long [`connect`](Self::connect) keeps retrying unavailable seeds. Default 0: it
+    /// tries every seed once.
     pub const fn wait_for_seeds(mut self, within: Duration) -> Self {
         self.seeds_within = within;
         self
@@ -76,8 +76,8 @@ impl ClientBuilder {
     }
 
     /// Sets the timeout of one attempt of an idempotent call. Default 1 s. If it is too short, slow
-    /// responses are discarded; if it is too long, a hung node uses up the whole deadline. For typed calls, it is the
-    /// time for which a node may be silent.
+    /// responses are discarded; if it is too long, a hung node uses up the whole deadline. For
+    /// typed calls, it is the time for which a node may be silent.
     pub const fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.defaults.attempt_timeout = timeout;
         self
@@ -89,8 +89,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how often the client cross-checks the watched node against a second one, and how long it
-    /// polls a node before it retries the watch. Default 30 s; at least 10 ms.
+    /// Sets how often the client cross-checks the watched node against a second one, and how long
+    /// it polls a node before it retries the watch. Default 30 s; at least 10 ms.
     pub const fn verify_interval(mut self, interval: Duration) -> Self {
         self.intervals.verify = interval;
         self
@@ -103,8 +103,9 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the token with which the client authenticates to a secured cluster. It begins with `ck1_read_`, which is enough
-    /// for the topology, or with `ck1_data_` or `ck1_operate_`, which typed calls need. For other calls, see [`Client::http`].
+    /// Sets the token with which the client authenticates to a secured cluster. It begins with
+    /// `ck1_read_`, which is enough for the topology, or with `ck1_data_` or `ck1_operate_`, which
+    /// typed calls need. For other calls, see [`Client::http`].
     ///
     /// # Errors
     /// [`ConfigError`] if `token` is malformed.
@@ -117,15 +118,16 @@ impl ClientBuilder {
         })
     }
 
-    /// Sets the HTTP client that opens the connections for typed calls. Default: that of the [`source`](Self::source), if it is an
-    /// [`HttpSource`].
+    /// Sets the HTTP client that opens the connections for typed calls. Default: the HTTP client of
+    /// the [`source`](Self::source), if that is an [`HttpSource`].
     pub fn http(mut self, http: HttpClient) -> Self {
         self.http = Some(http);
         self
     }
 
-    /// Sets the application's hash of keys, for a cluster whose nodes have the same one. With another hasher than the
-    /// cluster's, or without it, [`connect`](Self::connect) fails with [`ConnectError::Incompatible`].
+    /// Sets the application's hash function for keys, for a cluster whose nodes use the same
+    /// function. If the hasher differs from the cluster's, or is missing,
+    /// [`connect`](Self::connect) fails with [`ConnectError::Incompatible`].
     pub fn key_hasher(mut self, hasher: &'static (impl KeyHasher + RefUnwindSafe)) -> Self {
         self.key_hasher = Some(CustomHash::new(hasher));
         self
@@ -137,7 +139,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the zone of this client. Reads that any replica may serve then prefer an available one in that zone.
+    /// Sets the zone of this client. Reads that any replica may serve then prefer an available one
+    /// in that zone.
     pub fn zone(self, zone: impl Into<String>) -> Self {
         self.routing(ZoneRouting::new(zone))
     }
@@ -177,7 +180,8 @@ impl ClientBuilder {
         let (address, topology) = loop {
             let mut failures = match ask(&*self.source, &self.seeds, None, |_| true).await {
                 Ok(Some(found)) => break found,
-                // Without a known topology a source must not respond "unchanged"; treat it as no response.
+                // Without a known topology a source must not respond "unchanged"; treat it as no
+                // response.
                 Ok(None) => Vec::new(),
                 Err(failures) => failures,
             };
@@ -239,7 +243,7 @@ impl ClientBuilder {
     }
 }
 
-/// Returns `addresses` as `host:port`, also if they are URLs or have white space around them.
+/// Returns `addresses` as `host:port`, even if they are URLs or have white space around them.
 pub(crate) fn normalised<S: Into<String>>(addresses: impl IntoIterator<Item = S>) -> Vec<String> {
     let addresses = addresses.into_iter();
     addresses
@@ -273,7 +277,8 @@ impl Client {
     ///
     /// # Errors
     /// [`ConnectError`] when a seed is malformed, no seed responds (each is listed with its cause),
-    /// or the cluster uses something that this version does not support, for example a hash algorithm.
+    /// or the cluster uses something that this version does not support, for example a hash
+    /// algorithm.
     ///
     /// # Cancel safety
     /// Nothing is left behind when the future is dropped.

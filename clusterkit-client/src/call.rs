@@ -30,7 +30,8 @@ const SILENCE_MIN: Duration = Duration::from_millis(100);
 
 /// A call for one key, to be sent to the node that serves it.
 ///
-/// Created by [`Client::call`]; nothing happens before [`send_http`](Self::send_http) or [`send`](Self::send).
+/// Created by [`Client::call`]; nothing happens before [`send_http`](Self::send_http) or
+/// [`send`](Self::send).
 #[derive(Clone, Debug)]
 #[must_use = "a call does nothing until it is sent"]
 pub struct Call<'a> {
@@ -73,9 +74,10 @@ impl<'a> Call<'a> {
         self
     }
 
-    /// Declares that the route applies a request only once for each `Idempotency-Key`, as a handler does that calls
-    /// `Replica::write_once`. The call then gets a random id, unless the request has that header, and is retried like
-    /// an [idempotent](Self::idempotent) one, for at most 30 s. With [`Self::send`], pass [`Target::request_id`] on.
+    /// Declares that the route applies a request only once for each `Idempotency-Key`, as a handler
+    /// that calls `Replica::write_once` does. The call then gets a random id, unless the request
+    /// already has that header, and is retried like an [idempotent](Self::idempotent) call, for at
+    /// most 30 s. With [`Self::send`], pass [`Target::request_id`] on to the server.
     #[doc(alias("exactly_once", "request_id", "idempotency_key"))]
     pub const fn deduplicated(mut self) -> Self {
         self.is_deduplicated = true;
@@ -104,17 +106,18 @@ impl<'a> Call<'a> {
         self
     }
 
-    /// Hedges an idempotent call: also sends it to the next candidate if the first has not responded after this time.
-    /// The first success wins. Default: one node at a time.
+    /// Hedges an idempotent call: also sends it to the next candidate if the first has not
+    /// responded after this time. The first success wins. Default: one node at a time.
     ///
-    /// Use it for reads from replicas ([`Self::read_from`]), with a delay near the 95th to 99th latency percentile.
+    /// Use it for reads from replicas ([`Self::read_from`]), with a delay near the 95th to 99th
+    /// latency percentile.
     pub const fn hedge_after(mut self, after: Duration) -> Self {
         self.hedge_after = Some(after);
         self
     }
 
-    /// Makes [`Self::send_http`] use the address that each node announces for the service `name`. Default: the cluster
-    /// port.
+    /// Makes [`Self::send_http`] use the address that each node announces for the service `name`.
+    /// Default: the cluster port.
     pub const fn service(mut self, name: &'a str) -> Self {
         self.service = Some(name);
         self
@@ -128,13 +131,14 @@ impl<'a> Call<'a> {
 
     /// Sends the call as an HTTP request, and returns the first response with a 2xx status.
     ///
-    /// It is retried after status 421, and after 429 and 503 if they are [known to be a node's](HttpError::is_retryable).
-    /// An [idempotent](Self::idempotent) call is retried after any 429 or server error. Each attempt also has the timeout
-    /// of `request`, and follows one redirect of an `OwnerLayer` to the owner.
+    /// It is retried after status 421, and after 429 and 503 if they are [known to be a
+    /// node's](HttpError::is_retryable). An [idempotent](Self::idempotent) call is retried after
+    /// any 429 or server error. Each attempt also has the timeout of `request`, and follows one
+    /// redirect of an `OwnerLayer` to the owner.
     ///
     /// # Errors
-    /// As [`Self::send`]. [`CallError::Refused`] for all other statuses, such as 404 or another redirect, and when the
-    /// node does not announce the [`service`](Self::service).
+    /// As [`Self::send`]. [`CallError::Refused`] for all other statuses, such as 404 or another
+    /// redirect, and when the node does not announce the [`service`](Self::service).
     ///
     /// # Cancel safety
     /// As [`Self::send`].
@@ -177,11 +181,11 @@ impl<'a> Call<'a> {
         .await
     }
 
-    /// Sends the call in any protocol: runs `attempt` for one target after another until it succeeds, its error is
-    /// final, or the deadline has passed.
+    /// Sends the call in any protocol: runs `attempt` for one target after another until it
+    /// succeeds, its error is final, or the deadline has passed.
     ///
-    /// Every `Ok` is a success, so `attempt` must turn a refusal into an error. [`HttpClient::send`] returns `Ok` for
-    /// status 503, too: use [`Self::send_http`] instead.
+    /// Every `Ok` is a success, so `attempt` must turn a refusal into an error.
+    /// [`HttpClient::send`] returns `Ok` for status 503, too: use [`Self::send_http`] instead.
     ///
     /// # Errors
     /// [`CallError`], whose variants say whether the call may have taken effect.
@@ -338,7 +342,8 @@ impl<'a> Run<'a> {
             .collect()
     }
 
-    /// Returns the next node to try. `is_second` marks a hedged attempt, which is always charged to the budget.
+    /// Returns the next node to try. `is_second` marks a hedged attempt, which is always charged to
+    /// the budget.
     fn next_target(&mut self, is_second: bool) -> Option<Target> {
         if self.is_expired() {
             return None;
@@ -352,7 +357,8 @@ impl<'a> Run<'a> {
         None
     }
 
-    /// Returns whether the retry budget and the circuit breaker allow an attempt on `node`, and if so counts it.
+    /// Returns whether the retry budget and the circuit breaker allow an attempt on `node`, and if
+    /// so counts it.
     fn admit(&mut self, node: RaftId, is_second: bool) -> bool {
         let client = self.call.client;
         let is_repeated = self.tried.contains(&node);
@@ -380,8 +386,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Tries `target`, and the next candidate too if the call is hedged. Returns the result with its node. The failure
-    /// `None` is a timeout.
+    /// Tries `target`, and the next candidate too if the call is hedged. Returns the result with
+    /// its node. The failure `None` is a timeout.
     async fn attempt<F, Fut, T, E>(
         &mut self,
         target: Target,
@@ -459,7 +465,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Prepares the retry after `failure` and gives it back, or returns the error that ends the call.
+    /// Prepares the retry after `failure` and returns that failure, or returns the error that ends
+    /// the call.
     async fn handle_failure<E: CallFailure>(
         &mut self,
         target: &Target,
@@ -539,7 +546,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Backs off, refreshes and routes again. Returns false when the delays or the time are used up.
+    /// Backs off, refreshes and routes again. Returns false when the delays or the time are used
+    /// up.
     async fn pause(&mut self, avoid: Option<&str>) -> bool {
         let retry = self.call.client.retry();
         let remaining =

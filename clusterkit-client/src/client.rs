@@ -1,5 +1,5 @@
-//! The client: keeps one current topology in the background, and routes calls by it. `builder`
-//! connects it.
+//! The client, which keeps its topology current in the background and routes calls by it. The
+//! module `builder` connects it to a cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -86,7 +86,8 @@ impl Client {
         self.inner.shared.topology()
     }
 
-    /// Returns the HTTP client with the credentials of this client: its token, or the identity of its node.
+    /// Returns the HTTP client with the credentials of this client: its token, or the identity of
+    /// its node.
     #[must_use]
     pub fn http(&self) -> &HttpClient {
         &self.inner.sender.http
@@ -191,7 +192,7 @@ impl Client {
         }
     }
 
-    /// Waits until the primary or the epoch of `partition` differs from that in `known`.
+    /// Waits until the primary or the epoch of `partition` is no longer what it is in `known`.
     pub(crate) async fn rerouted(&self, known: &Topology, partition: PartitionId) {
         let old = route(known, partition);
         self.wait_until(|topology| route(topology, partition) != old)

@@ -39,7 +39,8 @@ impl fmt::Display for Failures<'_> {
 
 /// Reason why a client could not connect. No background task is left running.
 ///
-/// Its `Debug` text is the message with its cause, because a `main` that returns the error prints that.
+/// Its `Debug` text is the message with its cause, because a `main` that returns the error prints
+/// the `Debug` text.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -52,7 +53,8 @@ pub enum ConnectError {
         /// The last failure of each seed, in the order of the seeds.
         failures: Vec<NodeFailure>,
     },
-    /// The cluster cannot be used by this version of the client, or with its key hasher. A retry cannot help.
+    /// The cluster cannot be used by this version of the client, or with its key hasher. A retry
+    /// cannot help.
     #[error("the cluster cannot be used by this client")]
     Incompatible {
         /// The reason, with the address of the node.

@@ -1,8 +1,8 @@
 //! The background task that keeps a client's topology current, also when nodes fail.
 //!
 //! It watches one node, and fails over to another when that node fails. It polls a node that cannot
-//! be watched. It periodically cross-checks with a second node, because a removed node may not notice
-//! its removal and keep serving a stale topology.
+//! be watched. It periodically cross-checks with a second node, because a removed node may not
+//! notice its removal and keep serving a stale topology.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::shared::{Shared, Wanted};
 use crate::{SourceError, TopologyFeed};
 
-/// Intervals of the follower.
+/// The intervals of the background task that follows the topology.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Intervals {
     /// The time between two polls of a node that cannot be watched.
@@ -57,7 +57,7 @@ pub(crate) async fn follow(shared: Arc<Shared>, intervals: Intervals) {
     }
 }
 
-/// Follows the node at `address` until it fails. Returns whether that was successful for a while.
+/// Follows the node at `address` until it fails. Returns whether following it worked for a while.
 async fn follow_one(shared: &Shared, address: &str, intervals: Intervals) -> bool {
     match shared.source().watch(address, shared.topology()).await {
         Ok(feed) => {
@@ -65,7 +65,8 @@ async fn follow_one(shared: &Shared, address: &str, intervals: Intervals) -> boo
             let began = clock::now();
             let error = watch(shared, address, feed, intervals).await;
             tracing::debug!(address, %error, "the watch ended, moving to another node");
-            // A watch that breaks at once is a failure, so that the follower backs off if every node does that.
+            // A watch that breaks at once is a failure, so that the follower backs off if every
+            // node does that.
             began.elapsed() >= WATCH_MIN
         }
         Err(SourceError::Unsupported { message, .. }) => {

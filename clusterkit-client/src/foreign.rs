@@ -8,8 +8,8 @@ mod of_reqwest {
     use crate::{Call, CallError, CallFailure, CallOutcome, Target};
 
     impl Call<'_> {
-        /// Sends the call with reqwest, and returns the first response with a status below 400. `request` builds the
-        /// request of each attempt. It is retried as by [`Self::send_http`].
+        /// Sends the call with reqwest, and returns the first response with a status below 400.
+        /// `request` builds the request of each attempt. It is retried as by [`Self::send_http`].
         ///
         /// # Errors
         /// As [`Self::send`].
@@ -35,7 +35,9 @@ mod of_reqwest {
         }
     }
 
-    /// Keeps whether the response is known to be a node's. An error has no headers, but the fragment of its URL is free.
+    /// Turns an error status into an error, and records in it whether the response is known to come
+    /// from a node. A reqwest error has no headers, so the unused fragment of its URL carries that
+    /// flag.
     fn error_for_status(response: Response) -> Result<Response, Error> {
         let has = |name: &&str| {
             response
@@ -52,8 +54,9 @@ mod of_reqwest {
         })
     }
 
-    /// Prefer [`Call::send_reqwest`]. With [`Call::send`], a response with an error status is a success unless you call
-    /// [`Response::error_for_status`], after which 429 and 503 cannot be told from a proxy's, and are unknown outcomes.
+    /// Prefer [`Call::send_reqwest`]. With [`Call::send`], a response with an error status counts
+    /// as a success unless you call [`Response::error_for_status`]. After that call, a node's 429
+    /// or 503 cannot be told from a proxy's, so both statuses are unknown outcomes.
     impl CallFailure for Error {
         fn outcome(&self) -> CallOutcome {
             let is_ours = self.url().and_then(|url| url.fragment()) == Some(NO_EFFECT);
@@ -98,8 +101,9 @@ mod of_tonic {
                 Code::Unavailable if is_ours || is_caused_by::<ConnectError>(self) => {
                     CallOutcome::Unavailable
                 }
-                // Otherwise, `Unavailable` may be a broken connection, or a proxy that has delivered the request.
-                // `ResourceExhausted` can also mean that the response was too large for the client.
+                // Otherwise, `Unavailable` may be a broken connection, or a proxy that has
+                // delivered the request. `ResourceExhausted` can also mean that the response was
+                // too large for the client.
                 Code::Unavailable
                 | Code::ResourceExhausted
                 | Code::Cancelled

@@ -24,9 +24,9 @@ use crate::{SourceError, TopologyFeed, TopologySource};
 pub struct HttpSourceTimeouts {
     /// Timeout of one request, including connecting. Default 2 s.
     pub request: Duration,
-    /// Idle timeout of a watch: how long the node may send nothing, not even a keep-alive. Default 30 s.
-    /// It must be longer than the server's keep-alive interval, otherwise clients of an idle cluster
-    /// keep moving from node to node.
+    /// Idle timeout of a watch: how long the node may send nothing, not even a keep-alive. Default
+    /// 30 s. It must be longer than the server's keep-alive interval, otherwise clients of an idle
+    /// cluster keep moving from node to node.
     pub idle_timeout: Duration,
 }
 
@@ -39,7 +39,8 @@ impl Default for HttpSourceTimeouts {
     }
 }
 
-/// Returns an HTTP client for the nodes of a secured cluster, and for application services on the same port.
+/// Returns an HTTP client for the nodes of a secured cluster, and for application services on the
+/// same port.
 ///
 /// # Errors
 /// [`ConfigError`] if `token` is malformed.
@@ -84,7 +85,8 @@ impl HttpSource {
         }
     }
 
-    /// Returns a source for a secured cluster. `token` begins with `ck1_read_`, `ck1_data_` or `ck1_operate_`.
+    /// Returns a source for a secured cluster. `token` begins with `ck1_read_`, `ck1_data_` or
+    /// `ck1_operate_`.
     ///
     /// # Errors
     /// [`ConfigError`] if `token` is malformed.

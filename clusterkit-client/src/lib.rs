@@ -2,9 +2,9 @@
 //! again when the cluster changes.
 //!
 //! [`Client`] holds an immutable [`Topology`] snapshot, and watches one node for updates.
-//! [`Client::call`] routes by that snapshot. It tries the next replica when a node does not respond,
-//! refreshes the topology when a key has moved, and otherwise retries with jittered exponential
-//! backoff. It never exceeds the deadline.
+//! [`Client::call`] routes by that snapshot. It tries the next replica when a node does not
+//! respond, refreshes the topology when a key has moved, and otherwise retries with jittered
+//! exponential backoff. It never exceeds the deadline.
 //!
 //! This example writes to the key-value store that `cargo xtask dev` runs in the repository:
 //!
@@ -24,11 +24,14 @@
 //! }
 //! ```
 //!
-//! A client needs a tokio runtime from [`Client::connect`] on: its background task runs there.
+//! A client needs a tokio runtime from the call of [`Client::connect`] onwards, because its
+//! background task runs on that runtime.
 //!
-//! [`typed`] has commands and queries that need no route and no handler. [`Call::send`] takes a closure for any other protocol, and [`Client::scatter`] calls for many keys with one request
-//! per node. [`Call::deduplicated`] retries a write that must happen once, and [`lock`] has locks. The client stores no
-//! data, and is not a member of the cluster. The embedded node is in the crate `clusterkit`.
+//! [`typed`] has commands and queries that need no route and no handler. [`Call::send`] takes a
+//! closure for any other protocol, and [`Client::scatter`] calls for many keys with one request per
+//! node. [`Call::deduplicated`] retries a write that must happen once, and [`lock`] has locks. The
+//! client stores no data, and is not a member of the cluster. The embedded node is in the crate
+//! `clusterkit`.
 //!
 //! The manual, which these pages cite, is in the repository.
 //!

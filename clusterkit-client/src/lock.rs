@@ -1,4 +1,5 @@
-//! Locks with a time to live and a fencing token, from a cluster that serves `clusterkit_replica::locks`.
+//! Locks with a time to live and a fencing token, from a cluster that serves
+//! `clusterkit_replica::locks`.
 //!
 //! ```no_run
 //! use clusterkit_client::Client;
@@ -29,20 +30,21 @@ use tokio::time::{sleep, timeout};
 use crate::request_id::request_id;
 use crate::{CallError, Client};
 
-/// The limits of a node for the time to live.
+/// The minimum and maximum time to live that a node accepts.
 const TTL_MIN: Duration = Duration::from_millis(100);
 const TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// How long one request waits at the node for the lock.
 const POLL: Duration = Duration::from_secs(2);
 
-/// How long a node may take to respond, besides that wait.
+/// How long a node may take to respond, in addition to the wait for the lock.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The backoff after a call has failed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The longest sleep of a guard, after which it notices a suspend.
+/// The longest sleep of a guard's renewal task, so that it notices a suspend of the machine within
+/// this time.
 const SLEEP_MAX: Duration = Duration::from_millis(250);
 
 /// A request for a lock. Created by [`Client::lock`]; nothing happens before [`Self::acquire`].
@@ -56,7 +58,8 @@ pub struct Lock {
     service: Option<String>,
 }
 
-/// The reason why a lock was not acquired. A grant whose response was lost ends after its time to live.
+/// The reason why a lock was not acquired. If the lock was granted but the response was lost, the
+/// lock expires after its time to live.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
@@ -85,8 +88,8 @@ impl Client {
 }
 
 impl Lock {
-    /// Sets how long the lock outlives its last renewal: 100 ms to 24 h. Default 10 s. The holder loses the lock in a
-    /// failover that takes more than half of this time.
+    /// Sets how long the lock outlives its last renewal: 100 ms to 24 h. Default 10 s. The holder
+    /// loses the lock in a failover that takes more than half of this time.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
@@ -104,7 +107,8 @@ impl Lock {
         self
     }
 
-    /// Acquires the lock, after the clients that have waited longer. The guard renews it in a task of the current runtime.
+    /// Acquires the lock, after the clients that have waited longer. The guard renews it in a task
+    /// of the current runtime.
     ///
     /// # Errors
     /// [`LockError`].
@@ -125,7 +129,8 @@ impl Lock {
             let sent = Stamp::now();
             let wait = until.saturating_duration_since(sent.at).min(POLL);
             let query = || {
-                // A new primary orders the waiters by this time, so it must be current in each attempt.
+                // A new primary orders the waiters by this time, so it must be current in each
+                // attempt.
                 let waited_ms = clock::now().saturating_duration_since(begun).as_millis();
                 format!(
                     "{holder}&wait_ms={}&waited_ms={waited_ms}",
@@ -136,7 +141,8 @@ impl Lock {
                 Ok(Some(token)) if was_granted || sent.age() < self.ttl / 3 => {
                     return Ok(self.hold(http.clone(), token, sent));
                 }
-                // The time to live counts from the request, so after a wait the holder asks again.
+                // The time to live is measured from when the request was sent. After a long wait
+                // much of it is gone, so the holder repeats the request.
                 Ok(Some(_)) => {
                     was_granted = true;
                     continue;
@@ -184,7 +190,8 @@ impl Lock {
         }
     }
 
-    /// Returns for how long after its request a grant is valid. The margin is for clocks that drift.
+    /// Returns how long a grant is valid after its request was sent. The margin below the time to
+    /// live allows for clock drift.
     fn validity(&self) -> Duration {
         self.ttl - self.ttl / 10
     }
@@ -240,12 +247,13 @@ impl Lock {
             }
         }
         renewals.send_replace(None);
-        // The holder may still be at work, so the lock is not released for it.
+        // The holder may still be working, so the lock is not released until the guard is dropped.
         std::future::pending().await
     }
 }
 
-/// A lock that is held, and renewed in the background. Dropping it releases the lock, without waiting for that.
+/// A lock that is held, and renewed in the background. Dropping it releases the lock, without
+/// waiting for that.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
@@ -257,8 +265,9 @@ pub struct LockGuard {
 }
 
 impl LockGuard {
-    /// Returns the fencing token, which is higher than that of every earlier grant of this lock. A process can be
-    /// paused after [`Self::is_held`], so a resource should refuse a lower token than it has seen.
+    /// Returns the fencing token, which is higher than the token of every earlier grant of this
+    /// lock. A process can be paused after [`Self::is_held`], so a resource should reject a token
+    /// that is lower than one it has already seen.
     #[must_use]
     pub const fn token(&self) -> u64 {
         self.token
@@ -272,7 +281,8 @@ impl LockGuard {
             .is_some_and(|renewed| renewed.age() < self.validity)
     }
 
-    /// Waits until the lock may be lost: a renewal was refused, or none has succeeded in time. Stop the work then.
+    /// Waits until the lock may be lost: a renewal was refused, or none has succeeded in time. Stop
+    /// the work then.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.

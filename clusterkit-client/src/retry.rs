@@ -29,11 +29,13 @@ pub enum CallOutcome {
 }
 
 impl CallOutcome {
-    /// Returns the outcome of an attempt that got the HTTP error `status`, from the server or a proxy.
+    /// Returns the outcome of an attempt that got the HTTP error `status`, from the server or a
+    /// proxy.
     pub(crate) const fn of_status(status: u16) -> Self {
         match status {
             421 => Self::Moved { epoch: None },
-            // A crashed handler, or a proxy that has lost its connection, responds after the request was executed.
+            // A crashed handler, or a proxy that has lost its connection, responds after the
+            // request was executed.
             429 | 500.. => Self::Unknown,
             _ => Self::Fatal,
         }
@@ -42,8 +44,8 @@ impl CallOutcome {
 
 /// An error that can classify the outcome of its attempt.
 ///
-/// Implemented for [`HttpError`], and with the features `reqwest` and `tonic` for `reqwest::Error` and `tonic::Status`.
-/// For any other error, write a type:
+/// Implemented for [`HttpError`], and with the features `reqwest` and `tonic` for `reqwest::Error`
+/// and `tonic::Status`. For any other error, write a type:
 /// ```
 /// use clusterkit_client::{CallFailure, CallOutcome};
 ///
@@ -74,8 +76,8 @@ pub trait CallFailure: std::error::Error + Send + Sync + 'static {
     /// Returns the outcome of the attempt. When in doubt: [`CallOutcome::Unknown`].
     fn outcome(&self) -> CallOutcome;
 
-    /// Returns whether the node did not respond at all. If such an attempt was also slow, other calls avoid the node
-    /// for a while. Default false.
+    /// Returns whether the node did not respond at all. If such an attempt was also slow, other
+    /// calls avoid the node for a while. Default false.
     fn is_unreachable(&self) -> bool {
         false
     }
@@ -139,7 +141,8 @@ pub enum Decision {
     Next,
     /// Fetch a newer topology and route again at once.
     Refresh,
-    /// Back off, fetch a newer topology, route again. A newly published route ends the backoff early.
+    /// Back off, fetch a newer topology, route again. A newly published route ends the backoff
+    /// early.
     #[doc(alias = "Backoff")]
     Pause,
     /// End the call.
@@ -150,17 +153,17 @@ pub enum Decision {
 ///
 /// No policy can exceed the deadline of the call.
 pub trait RetryPolicy: fmt::Debug + Send + Sync + 'static {
-    /// Decides about `failed`.
+    /// Decides the next step after the attempt `failed`.
     fn decide(&self, failed: &FailedAttempt) -> Decision;
 
-    /// Returns the backoff delays of one call, one for each [`Decision::Pause`]. The call fails when
-    /// they run out.
+    /// Returns the backoff delays of one call, one for each [`Decision::Pause`]. The call fails
+    /// when they run out.
     #[doc(alias = "backoff")]
     fn pauses(&self) -> Box<dyn Iterator<Item = Duration> + Send>;
 }
 
-/// The default retry policy: tries the next replica at once, refreshes at once when the key has moved,
-/// and otherwise uses exponential backoff with jitter until the deadline.
+/// The default retry policy: tries the next replica at once, refreshes at once when the key has
+/// moved, and otherwise uses exponential backoff with jitter until the deadline.
 #[derive(Clone, Copy, Debug)]
 #[allow(
     clippy::exhaustive_structs,

@@ -7,11 +7,12 @@ use clusterkit_core::config::ConfigError;
 use crate::builder::{check_addresses, normalised};
 use crate::{CallFailure, CallOutcome};
 
-/// Sends requests round-robin to a fixed list of nodes. It is not topology-aware, so every node must serve or forward
-/// every request.
+/// Sends requests round-robin to a fixed list of nodes. It is not topology-aware, so every node
+/// must serve or forward every request.
 ///
-/// It is the baseline for comparison with [`Client`](crate::Client), which sends each request directly to the node that
-/// serves the key, and follows the cluster when nodes join, leave or fail.
+/// It is the baseline for comparison with [`Client`](crate::Client), which sends each request
+/// directly to the node that serves the key, and follows the cluster when nodes join, leave or
+/// fail.
 #[derive(Debug)]
 pub struct RoundRobinClient {
     addresses: Vec<String>,
@@ -34,7 +35,8 @@ impl RoundRobinClient {
         })
     }
 
-    /// Runs `attempt` for the next address. While attempts fail without effect, it tries each other address once.
+    /// Runs `attempt` for the next address. While attempts fail without effect, it tries each other
+    /// address once.
     ///
     /// # Errors
     /// The error of the last attempt.

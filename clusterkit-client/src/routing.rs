@@ -74,8 +74,8 @@ pub struct Candidate {
 ///
 /// Must be pure and quick: it runs on every call, and again after every refresh.
 pub trait RoutingPolicy: fmt::Debug + Send + Sync + 'static {
-    /// Appends the nodes that may serve the call to `candidates`, best first. Without any candidate the
-    /// call waits for a newer topology.
+    /// Appends the nodes that may serve the call to `candidates`, best first. Without any candidate
+    /// the call waits for a newer topology.
     fn route(&self, request: &RouteRequest<'_>, candidates: &mut Vec<Candidate>);
 }
 
@@ -117,7 +117,8 @@ impl RoutingPolicy for DefaultRouting {
     }
 }
 
-/// Prefers replicas in one zone, for reads that they may serve. Otherwise the same as [`DefaultRouting`].
+/// Prefers replicas in one zone, for reads that they may serve. Otherwise the same as
+/// [`DefaultRouting`].
 #[derive(Clone, Debug)]
 pub struct ZoneRouting(String);
 

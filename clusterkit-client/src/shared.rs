@@ -23,7 +23,7 @@ const STAGGER: Duration = Duration::from_millis(100);
 
 pub(crate) struct Shared {
     topology: ArcSwap<Topology>,
-    /// Raised with every published topology; its lock also orders publishers.
+    /// Incremented with every published topology. Its lock also serializes the publishers.
     published: watch::Sender<u64>,
     source: Arc<dyn TopologySource>,
     seeds: Vec<String>,
@@ -72,7 +72,7 @@ impl Shared {
         self.topology.load_full()
     }
 
-    /// As [`Self::topology`], and cheaper for a short use.
+    /// Like [`Self::topology`], but cheaper if the result is held only briefly.
     pub(crate) fn current(&self) -> arc_swap::Guard<Arc<Topology>> {
         self.topology.load()
     }
@@ -145,8 +145,8 @@ impl Shared {
         Ok(self.topology())
     }
 
-    /// Returns every address to try, each once: live members from a random one on, then members
-    /// marked down, then seeds.
+    /// Returns every address to try, each once: the live members, starting at a random one, then
+    /// the members marked down, then the seeds.
     pub(crate) fn addresses(&self, wanted: Wanted<'_>) -> Vec<String> {
         let topology = self.topology();
         let (live, down): (Vec<_>, Vec<_>) = topology
@@ -177,13 +177,14 @@ impl Shared {
     }
 }
 
-/// Returns the `topology` from `address` with the client's key hasher, so that no source needs to know the hasher.
+/// Returns the `topology` from `address` with the client's key hasher, so that no source needs to
+/// know the hasher.
 pub(crate) fn with_key_hasher(
     topology: &Arc<Topology>,
     own: Option<CustomHash>,
     address: &str,
 ) -> Result<Arc<Topology>, SourceError> {
-    // The topology of an embedded node has the function already.
+    // The topology of an embedded node already has the hash function.
     if own.is_some() || !topology.can_locate() {
         let algorithm = topology.partitioner().config().algorithm;
         let checked = algorithm.check_key_hasher(own);
@@ -201,8 +202,8 @@ pub(crate) fn with_key_hasher(
 /// Queries `addresses` in order and returns the first topology that is `enough`. The next request
 /// starts as soon as the previous one has failed or is slow.
 ///
-/// Returns `Ok(None)` if a node responded, but none had anything newer than `known`. An incompatible
-/// cluster ends the search, because every node publishes the same.
+/// Returns `Ok(None)` if a node responded, but none had anything newer than `known`. An
+/// incompatible cluster ends the search, because every node publishes the same topology.
 pub(crate) async fn ask(
     source: &dyn TopologySource,
     addresses: &[String],

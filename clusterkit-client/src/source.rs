@@ -66,7 +66,8 @@ pub trait TopologyFeed: Send {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
-    /// The node did not respond, or not with a topology. Another node, or a later retry, may succeed.
+    /// The node did not respond, or not with a topology. Another node, or a later retry, may
+    /// succeed.
     #[error("no topology from {address}: {message}")]
     Unavailable {
         /// The address of the node.
@@ -83,7 +84,7 @@ pub enum SourceError {
         message: String,
     },
     /// The cluster uses something that this version does not know, for example a hash algorithm.
-    /// Every node publishes the same, and a guess would send keys to the wrong nodes.
+    /// Every node publishes the same topology, and guessing would send keys to the wrong nodes.
     #[error("the topology of {address} cannot be used by this client")]
     Incompatible {
         /// The address of the node.

@@ -113,7 +113,8 @@ impl Target {
         self.topology.partition_epoch(self.partition)
     }
 
-    /// Returns the id that all attempts of a [deduplicated](crate::Call::deduplicated) call must send.
+    /// Returns the id that all attempts of a [deduplicated](crate::Call::deduplicated) call must
+    /// send.
     #[must_use]
     pub fn request_id(&self) -> Option<String> {
         self.request_id.map(|id| format!("{id:032x}"))

@@ -1,8 +1,8 @@
 //! Changes that an operator makes to a running cluster, and dry runs of them.
 //!
-//! An [`Adjustment`] names nodes by the operator's ids and is converted to a [`Command`]. [`dry_run`]
-//! applies a command to a clone of the state; [`may_stop`] checks whether nodes can be stopped safely.
-//! [`ClusterState::apply`] decides whether a command is allowed.
+//! An [`Adjustment`] names nodes by the operator's ids and is converted to a [`Command`].
+//! [`dry_run`] applies a command to a clone of the state; [`may_stop`] checks whether nodes can be
+//! stopped safely. [`ClusterState::apply`] decides whether a command is allowed.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -71,7 +71,8 @@ pub enum Adjustment {
     },
     /// Clears the alarms about lost data and diverged replicas. It changes no data.
     Acknowledge,
-    /// Lets the replicated partitions whose timestamps are in the future return to the present.
+    /// Resets the time of the replicated partitions whose timestamps are in the future to the
+    /// current time.
     ResetTime,
     /// Raises the epochs for a restore: see [`Command::RaiseEpochs`].
     RaiseEpochs {
@@ -104,8 +105,8 @@ impl Adjustment {
         }
     }
 
-    /// Returns the command for this adjustment. Returns `None` if the node is not a member in `state`. The caller adds
-    /// the promotions, and the voters of [`Command::ReserveStop`].
+    /// Returns the command for this adjustment. Returns `None` if the node is not a member in
+    /// `state`. The caller adds the promotions, and the voters of [`Command::ReserveStop`].
     #[must_use]
     pub fn command(&self, state: &ClusterState, at: UnixMillis) -> Option<Command> {
         let member = |node: &NodeId| Some(state.node_by_id(node.as_str())?.raft_id);
@@ -196,12 +197,12 @@ pub struct UnknownMember {
     pub node: NodeId,
 }
 
-/// Checks whether `nodes` can be stopped together in the current `state`. `voters` are the Raft voters;
-/// if the list is empty, the quorum is not checked.
+/// Checks whether `nodes` can be stopped together in the current `state`. `voters` are the Raft
+/// voters; if the list is empty, the quorum is not checked.
 ///
-/// The result contains only risks that stopping the nodes would cause or increase. A partition that is already
-/// under-replicated is not a risk if none of its live replicas is on `nodes`. Nodes that are shutting down,
-/// or whose restart is declared, count as stopped already.
+/// The result contains only risks that stopping the nodes would cause or increase. A partition that
+/// is already under-replicated is not a risk if none of its live replicas is on `nodes`. Nodes that
+/// are shutting down, or whose restart is declared, count as stopped already.
 ///
 /// # Errors
 /// [`UnknownMember`] naming the first of `nodes` that is not a member.

@@ -1,4 +1,5 @@
-//! [`Alarm`]: a danger to the data, which the status shows. `state/replicas/alarms.rs` has the rules for raising and clearing it.
+//! [`Alarm`]: a danger to the data, which the status shows. `state/replicas/alarms.rs` has the
+//! rules for raising and clearing it.
 
 use alloc::sync::Arc;
 
@@ -11,13 +12,15 @@ use crate::time::UnixMillis;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AlarmKind {
-    /// Partitions are unavailable until their primary has compared its log with a replica that is down.
+    /// Partitions are unavailable until their primary has compared its log with a replica that is
+    /// down.
     AwaitsReplica,
     /// Acknowledged writes may be lost.
     DataLoss,
     /// The replicas of a partition differ at the same position.
     Divergence,
-    /// Replicas apply no further entries, because their build cannot read one, or has panicked on it.
+    /// Replicas apply no further entries, because their build cannot read one, or has panicked on
+    /// it.
     ReplicaHalted,
     /// The wall clock of a node differs from the clocks of the others.
     WrongClock,
@@ -49,7 +52,8 @@ impl AlarmKind {
         }
     }
 
-    /// Returns whether the alarm stays until an operator acknowledges it. Otherwise it ends with its cause.
+    /// Returns whether the alarm stays until an operator acknowledges it. Otherwise it ends with
+    /// its cause.
     #[must_use]
     pub const fn needs_acknowledgement(self) -> bool {
         matches!(self, Self::DataLoss | Self::Divergence)

@@ -1,7 +1,7 @@
 //! Serializes `Arc<[u8]>` fields as byte strings, for `#[serde(with = "crate::bytes")]`.
 //!
-//! By default serde serializes a byte slice as a list of numbers, which takes up to two bytes per number
-//! in most encodings.
+//! By default serde serializes a byte slice as a list of numbers, which takes up to two bytes per
+//! number in most encodings.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -1,8 +1,9 @@
 //! Sorting and collecting with little machine code.
 //!
-//! The standard library compiles a whole sort, about 10 kB, for every closure that `sort_by_key` gets, and for every `collect`
-//! into a B-tree. These functions give the same results, and share one sort. The planner's inner loops use the standard ones,
-//! which are faster on long slices.
+//! The standard library compiles a whole sort, about 10 kB, for every closure that `sort_by_key`
+//! gets, and for every `collect` into a B-tree. These functions give the same results, and share
+//! one sort. The planner's inner loops use the standard library's sorts, which are faster on long
+//! slices.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -91,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns pairs of a key with many ties, and the position.
+    /// Returns `len` pairs of a key and a position. Many of the keys are equal.
     fn pairs(len: u64, seed: u64) -> Vec<(u64, u64)> {
         let key = |at: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&at.to_le_bytes(), seed) % 9;
         (0..len).map(|at| (key(at), at)).collect()

@@ -1,8 +1,8 @@
 //! Commands: the inputs of the state machine, and the entries of the Raft log.
 //!
-//! A command is a decision that is already made and contains everything needed to apply it. The proposer
-//! ([`crate::coordinator`] or the embedding node) computes it; [`crate::state`] only checks and applies
-//! it.
+//! A command is a decision that is already made and contains everything needed to apply it. The
+//! proposer ([`crate::coordinator`] or the embedding node) computes it; [`crate::state`] only
+//! checks and applies it.
 
 mod levels;
 mod rejected;
@@ -89,8 +89,9 @@ pub enum Command {
     MarkDown {
         /// The nodes.
         nodes: Vec<RaftId>,
-        /// The new primary for partitions whose primary goes down. For a partition that is missing here,
-        /// or whose named node is not live and in sync, the best live in-sync replica is promoted.
+        /// The new primary for partitions whose primary goes down. For a partition that is missing
+        /// here, or whose named node is not live and in sync, the best live in-sync replica is
+        /// promoted.
         promotions: Vec<(PartitionId, RaftId)>,
         /// Wall-clock time.
         at: UnixMillis,
@@ -129,7 +130,8 @@ pub enum Command {
         node: RaftId,
         /// The reason.
         reason: LeaveReason,
-        /// Removes the node even if it still holds data. This may lose the last replica of a partition.
+        /// Removes the node even if it still holds data. This may lose the last replica of a
+        /// partition.
         force: bool,
         /// Wall-clock time.
         at: UnixMillis,
@@ -147,14 +149,15 @@ pub enum Command {
         #[serde(default)]
         by: Option<Arc<str>>,
     },
-    /// Sets the target rows of partitions. Replaces the active plan. Running moves continue if they fit the new
-    /// rows.
+    /// Sets the target rows of partitions. Replaces the active plan. Running moves continue if they
+    /// fit the new rows.
     Plan {
-        /// The epoch of the topology from which the plan was computed. The plan is rejected if the epoch
-        /// has changed since.
+        /// The epoch of the topology from which the plan was computed. The plan is rejected if the
+        /// epoch has changed since.
         base: Epoch,
-        /// The value of [`crate::state::ClusterState::eligibility_changed_at`] when the plan was computed. The plan is
-        /// rejected if the value has changed since; such a change does not raise the epoch.
+        /// The value of [`crate::state::ClusterState::eligibility_changed_at`] when the plan was
+        /// computed. The plan is rejected if the value has changed since; such a change does not
+        /// raise the epoch.
         eligibility_changed_at: LogIndex,
         /// The reason for the plan.
         trigger: PlanTrigger,
@@ -188,13 +191,15 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Reports replicas that a primary has admitted to its in-sync replica set: it no longer acknowledges a write
-    /// without this node. Unlike [`Self::Synced`], the report is valid only in the epoch of that primary, because its
-    /// successor does not know of the admission. If it first arrives in a later epoch, the node must sync again.
+    /// Reports replicas that a primary has admitted to its in-sync replica set: it no longer
+    /// acknowledges a write without this node. Unlike [`Self::Synced`], the report is valid only in
+    /// the epoch of that primary, because its successor does not know of the admission. If it first
+    /// arrives in a later epoch, the node must sync again.
     Admitted {
         /// The node with the replicas.
         node: RaftId,
-        /// The partitions, each with the stage that requested the transfer and the epoch of the primary.
+        /// The partitions, each with the stage that requested the transfer and the epoch of the
+        /// primary.
         stages: Vec<(PartitionId, StageId, Epoch)>,
         /// Wall-clock time.
         at: UnixMillis,
@@ -216,8 +221,8 @@ pub enum Command {
         #[serde(default)]
         by: Option<Arc<str>>,
     },
-    /// Reports that a former member has released its replicas of partitions, or that a primary has finished its
-    /// in-flight work for a planned handover.
+    /// Reports that a former member has released its replicas of partitions, or that a primary has
+    /// finished its in-flight work for a planned handover.
     Released {
         /// The node.
         node: RaftId,
@@ -256,7 +261,8 @@ pub enum Command {
         work: Work,
         /// `true` pauses, `false` resumes.
         on: bool,
-        /// The reason, at most 256 bytes. Pausing work that is already paused changes only the reason.
+        /// The reason, at most 256 bytes. Pausing work that is already paused changes only the
+        /// reason.
         reason: Arc<str>,
         /// Wall-clock time.
         at: UnixMillis,
@@ -264,8 +270,8 @@ pub enum Command {
         #[serde(default)]
         by: Option<Arc<str>>,
     },
-    /// Closes cleanup stages without waiting for former members to delete their replicas, and completes planned
-    /// handovers without waiting for the primary's in-flight work.
+    /// Closes cleanup stages without waiting for former members to delete their replicas, and
+    /// completes planned handovers without waiting for the primary's in-flight work.
     Abandon {
         /// The partitions, each with its cleanup stage or the stage of its handover.
         stages: Vec<(PartitionId, StageId)>,
@@ -294,22 +300,25 @@ pub enum Command {
         /// The report.
         report: HealthReport,
         /// The new primary for each partition of which the node is primary. For a partition that is
-        /// missing here, or whose named node cannot take over, the best in-sync replica is promoted. A
-        /// partition without a replica that can take over keeps its primary.
+        /// missing here, or whose named node cannot take over, the best in-sync replica is
+        /// promoted. A partition without a replica that can take over keeps its primary.
         promotions: Vec<(PartitionId, RaftId)>,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Declares or withdraws what an operator intends to do with a node. Replaces an earlier intent.
+    /// Declares or withdraws what an operator intends to do with a node. Replaces an earlier
+    /// intent.
     SetIntent {
         /// The node.
         node: RaftId,
         /// The intent; `None` withdraws the current one.
         intent: Option<Intent>,
-        /// Declares the intent even if a restart would leave partitions with too few in-sync replicas, or if no
-        /// other node can become their primary. The node then stays primary of the latter.
+        /// Declares the intent even if a restart would leave partitions with too few in-sync
+        /// replicas, or if no other node can become their primary. The node then stays primary of
+        /// the latter.
         force: bool,
-        /// The new primary for each partition of which the node is primary, as in [`Self::SetHealth`].
+        /// The new primary for each partition of which the node is primary, as in
+        /// [`Self::SetHealth`].
         promotions: Vec<(PartitionId, RaftId)>,
         /// Wall-clock time.
         at: UnixMillis,
@@ -322,14 +331,15 @@ pub enum Command {
         /// Wall-clock time. Intents with an expiry time up to this one end.
         at: UnixMillis,
     },
-    /// Announces a graceful shutdown after which the node will come back. Other nodes take over the node's
-    /// primary roles. The node gets new ones only after its next process is announced.
+    /// Announces a graceful shutdown after which the node will come back. Other nodes take over the
+    /// node's primary roles. The node gets new ones only after its next process is announced.
     Stop {
         /// The node.
         node: RaftId,
         /// The process that stops. A command from an earlier process is rejected.
         incarnation: Incarnation,
-        /// The new primary for each partition of which the node is primary, as in [`Self::SetHealth`].
+        /// The new primary for each partition of which the node is primary, as in
+        /// [`Self::SetHealth`].
         promotions: Vec<(PartitionId, RaftId)>,
         /// Wall-clock time.
         at: UnixMillis,
@@ -347,20 +357,21 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Reports replicas that lack writes although the state has them as in sync. They must sync again.
+    /// Reports replicas that lack writes although the state has them as in sync. They must sync
+    /// again.
     ///
-    /// Two cases are accepted. A node reports its own replicas as `lost`, that is damaged or missing. Or a
-    /// primary reports replicas on other nodes that it cannot reach, so that it can acknowledge writes
-    /// without them. The latter is rejected for a replica without which fewer than
-    /// [`min_in_sync`](ClusterConfig::min_in_sync) live replicas would be in sync: the state then records a
-    /// [broken link](crate::state::ClusterState::broken_links).
+    /// Two cases are accepted. A node reports its own replicas as `lost`, that is damaged or
+    /// missing. Or a primary reports replicas on other nodes that it cannot reach, so that it can
+    /// acknowledge writes without them. The latter is rejected for a replica without which fewer
+    /// than [`min_in_sync`](ClusterConfig::min_in_sync) live replicas would be in sync: the state
+    /// then records a [broken link](crate::state::ClusterState::broken_links).
     Lagging {
         /// The node that reports.
         reporter: RaftId,
         /// The process that reports.
         incarnation: Incarnation,
-        /// The replicas: partition, the partition's epoch as known to `reporter`, and the member that has
-        /// the replica.
+        /// The replicas: partition, the partition's epoch as known to `reporter`, and the member
+        /// that has the replica.
         copies: Vec<(PartitionId, Epoch, RaftId)>,
         /// Whether the replicas are completely unusable.
         lost: bool,
@@ -383,7 +394,8 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Rotates the CA of a secured cluster. If the new CA is already the current one, nothing changes.
+    /// Rotates the CA of a secured cluster. If the new CA is already the current one, nothing
+    /// changes.
     ReplaceAuthority {
         /// The new CA.
         authority: Authority,
@@ -401,8 +413,8 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Stores the certificate with which the holders of a token authenticate the cluster's new CA. Ignored if the
-    /// token is invalid, or if the CA was replaced again.
+    /// Stores the certificate with which the holders of a token authenticate the cluster's new CA.
+    /// Ignored if the token is invalid, or if the CA was replaced again.
     Introduce {
         /// The token.
         token: TokenId,
@@ -432,22 +444,25 @@ pub enum Command {
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
-    /// Declares that the application commits no write to a partition while fewer of its members are in sync than
-    /// [`min_in_sync`](ClusterConfig::min_in_sync). A member that leaves such a partition's in-sync replica set then
-    /// stays an [eligible replica](crate::state::ClusterState::eligible_replicas). Cannot be withdrawn.
+    /// Declares that the application commits no write to a partition while fewer of its members are
+    /// in sync than [`min_in_sync`](ClusterConfig::min_in_sync). A member that leaves such a
+    /// partition's in-sync replica set then stays an [eligible
+    /// replica](crate::state::ClusterState::eligible_replicas). Cannot be withdrawn.
     EnforceMinInSync {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Expires the [broken links](crate::state::ClusterState::broken_links) that primaries no longer report.
+    /// Expires the [broken links](crate::state::ClusterState::broken_links) that primaries no
+    /// longer report.
     ExpireLinks {
         /// A link expires if it was not reported after this log index.
         until: LogIndex,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Atomically checks that [`may_stop`](crate::adjust::may_stop()) finds no risk and declares the restart of a node.
-    /// So two nodes that the cluster cannot spare together never both get a reservation.
+    /// Atomically checks that [`may_stop`](crate::adjust::may_stop()) finds no risk and declares
+    /// the restart of a node. So two nodes that the cluster cannot spare together never both get a
+    /// reservation.
     ReserveStop {
         /// The node.
         node: RaftId,
@@ -455,22 +470,25 @@ pub enum Command {
         ttl_ms: u64,
         /// The Raft voters.
         voters: Vec<RaftId>,
-        /// The new primary for each partition of which the node is primary, as in [`Self::SetHealth`].
+        /// The new primary for each partition of which the node is primary, as in
+        /// [`Self::SetHealth`].
         promotions: Vec<(PartitionId, RaftId)>,
         /// Wall-clock time.
         at: UnixMillis,
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
-    /// Does what [`Self::Activate`] does for several nodes, in one epoch. Ignores nodes that are not members.
+    /// Does what [`Self::Activate`] does for several nodes, in one epoch. Ignores nodes that are
+    /// not members.
     ActivateAll {
         /// The nodes.
         nodes: Vec<RaftId>,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Drops the partition changes of the newest event, if they exceed [`events_kept`](ClusterConfig::events_kept).
-    /// Otherwise they stay in memory and in snapshots until the next event.
+    /// Drops the partition changes of the newest event, if they exceed
+    /// [`events_kept`](ClusterConfig::events_kept). Otherwise they stay in memory and in snapshots
+    /// until the next event.
     CondenseEvents {
         /// Wall-clock time.
         at: UnixMillis,
@@ -479,8 +497,8 @@ pub enum Command {
     SetBalancing {
         /// The settings.
         balancing: Balancing,
-        /// Whether an operator has chosen them. Otherwise they are the options of the leader, and are ignored once an
-        /// operator has.
+        /// Whether an operator has chosen the settings. Otherwise they come from the leader's
+        /// options, and are ignored once an operator has chosen any.
         is_chosen: bool,
         /// Wall-clock time.
         at: UnixMillis,
@@ -507,7 +525,7 @@ pub enum Command {
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
-    /// Replaces the alarms of a process. Earlier ones that need an acknowledgement stay.
+    /// Replaces the alarms of a process. Earlier alarms that need an acknowledgement stay.
     SetAlarms {
         /// The node.
         node: RaftId,
@@ -543,14 +561,15 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Lets the partitions whose timestamps are in the future return to the present.
+    /// Resets the time of the partitions whose timestamps are in the future to the current time.
     ResetTime {
         /// Wall-clock time.
         at: UnixMillis,
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
-    /// Gives every partition a new epoch for a restore, above those of the cluster that the backup is from.
+    /// Gives every partition a new epoch for a restore, above the epochs of the cluster that the
+    /// backup was taken from.
     RaiseEpochs {
         /// The epoch of that cluster at the time of the backup.
         above: Epoch,
@@ -562,7 +581,8 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Lets the primaries of these epochs act without comparing their logs with the replicas that are down.
+    /// Lets the primaries of these epochs act without comparing their logs with the replicas that
+    /// are down.
     GiveUpReplicas {
         /// The partitions, each with the epoch of its primary.
         partitions: Vec<(PartitionId, Epoch)>,
@@ -580,7 +600,8 @@ pub enum Command {
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
-    /// Records that the primaries of these epochs have found too few replicas to be sure of all quorum writes.
+    /// Records that the primaries of these epochs have reached too few replicas to be sure that
+    /// they have every write that a quorum acknowledged.
     LoseQuorumWrites {
         /// The partitions, each with the epoch of its primary.
         partitions: Vec<(PartitionId, Epoch)>,
@@ -598,7 +619,8 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Raises the cluster to a feature level although members with a lower one stay away: see [`crate::member::floor`].
+    /// Raises the cluster's feature level even though members with a lower level are absent: see
+    /// [`crate::member::floor`].
     RaiseLevel {
         /// The new level. A lower level than the cluster has changes nothing.
         level: u32,
@@ -611,8 +633,8 @@ pub enum Command {
 pub const BY_MAX_BYTES: usize = 128;
 
 impl Command {
-    /// Returns the name of the operator who requested this command, at most [`BY_MAX_BYTES`] long. Returns
-    /// `None` if a node decided the command, or if the name is not known.
+    /// Returns the name of the operator who requested this command, at most [`BY_MAX_BYTES`] long.
+    /// Returns `None` if a node decided the command, or if the name is not known.
     #[must_use]
     pub const fn by(&self) -> Option<&Arc<str>> {
         match self {
@@ -675,8 +697,8 @@ impl Command {
         }
     }
 
-    /// Returns the command that writes `value` under `key` in the custom data if `expected` holds. `None` deletes the
-    /// key.
+    /// Returns the command that writes `value` under `key` in the custom data if `expected` holds.
+    /// `None` deletes the key.
     #[must_use]
     pub fn write_data(key: String, value: Option<Arc<[u8]>>, expected: Expected) -> Self {
         let by = None;
@@ -691,8 +713,8 @@ impl Command {
         }
     }
 
-    /// Returns the command with the name of the operator who requested it, truncated to [`BY_MAX_BYTES`]. Commands that
-    /// only nodes propose are unchanged.
+    /// Returns the command with the name of the operator who requested it, truncated to
+    /// [`BY_MAX_BYTES`]. Commands that only nodes propose are unchanged.
     #[must_use]
     pub fn asked_by(mut self, operator: Option<&str>) -> Self {
         let name = operator.map(|name| Arc::from(&name[..name.floor_char_boundary(BY_MAX_BYTES)]));
@@ -733,8 +755,9 @@ impl Command {
 pub struct MoveStart {
     /// The partition.
     pub partition: PartitionId,
-    /// The preferred source for each joining node, in the order of the target row. If an entry is missing,
-    /// or that node has no in-sync replica, the joining node copies from another in-sync member.
+    /// The preferred source for each joining node, in the order of the target row. If an entry is
+    /// missing, or that node has no in-sync replica, the joining node copies from another in-sync
+    /// member.
     pub sources: Vec<RaftId>,
 }
 

@@ -1,7 +1,7 @@
 //! [`ClusterConfig`]: the settings that all nodes of a cluster share, and their limits.
 //!
-//! The settings are replicated through Raft. Per-process options (addresses, directories, timing) are in the
-//! `clusterkit` crate.
+//! The settings are replicated through Raft. Per-process options (addresses, directories, timing)
+//! are in the `clusterkit` crate.
 
 mod policy;
 
@@ -26,53 +26,58 @@ pub use policy::{AckMode, WritePolicy};
 pub struct ClusterConfig {
     /// The display name of the cluster. Default `clusterkit-cluster`; 1 to 128 bytes.
     pub name: String,
-    /// Number of partitions. Default 256; 1 to 65,536. Fixed for the life of the cluster. With too few
-    /// partitions data spreads unevenly; too many cost memory and time for each change.
+    /// Number of partitions. Default 256; 1 to 65,536. Fixed for the life of the cluster. With too
+    /// few partitions data spreads unevenly; too many cost memory and time for each change.
     pub partition_count: u32,
     /// Desired number of replicas of each partition, including the primary. Default 3; 1 to 7.
     pub replication_factor: u32,
     /// How a key is mapped to a partition. Fixed for the life of the cluster.
     pub hash: HashConfig,
-    /// Maximum number of partitions that move at the same time in the whole cluster. Default 4,096; 1 to
-    /// 65,536. The leader starts with 64 moves and raises the number towards this limit only while transfers
-    /// finish quickly.
+    /// Maximum number of partitions that move at the same time in the whole cluster. Default 4,096;
+    /// 1 to 65,536. The leader starts with 64 moves and raises the number towards this limit only
+    /// while transfers finish quickly.
     pub moves_in_flight: u32,
-    /// Maximum number of transfers that one node receives at the same time, and that it serves as a source.
-    /// Default 2,048; 1 to 65,536. Low values make moves slow; high values take capacity from the node's
-    /// clients. The leader starts with 32 and raises the number only while transfers finish quickly.
+    /// Maximum number of transfers that one node receives at the same time, and that it serves as a
+    /// source. Default 2,048; 1 to 65,536. Low values make moves slow; high values take capacity
+    /// from the node's clients. The leader starts with 32 and raises the number only while
+    /// transfers finish quickly.
     pub moves_per_node: u32,
-    /// How long a node may stay down before its replicas are rebuilt on other nodes, in milliseconds.
-    /// Default 300,000 (5 minutes). Short values copy data on every restart; long values leave partitions
-    /// under-replicated.
+    /// How long a node may stay down before its replicas are rebuilt on other nodes, in
+    /// milliseconds. Default 300,000 (5 minutes). Short values copy data on every restart; long
+    /// values leave partitions under-replicated.
     pub repair_delay_ms: u64,
-    /// Minimum number of in-sync replicas of a partition. If a partition has fewer, repair does not wait for
-    /// `repair_delay_ms`. Default 1 (repair always waits); 1 to the replication factor.
+    /// Minimum number of in-sync replicas of a partition. If a partition has fewer, repair does not
+    /// wait for `repair_delay_ms`. Default 1 (repair always waits); 1 to the replication factor.
     pub min_in_sync: u32,
-    /// Share of the nodes, in permille, that may be down before the cluster stops copying data and only
-    /// fails over. Default 334; 1 to 1000.
+    /// Share of the nodes, in permille, that may be down before the cluster stops copying data and
+    /// only fails over. Default 334; 1 to 1000.
     pub max_down_permille: u32,
-    /// Whether a primary stops serving when its lease expires because no leader is reachable. Default true. With
-    /// false it continues with the last topology it knows (*keep serving*): an isolated primary and its
-    /// successor may then both serve (split brain). Ownership tokens expire with the lease in both cases.
+    /// Whether a primary stops serving when its lease expires because no leader is reachable.
+    /// Default true. With false it continues with the last topology it knows (*keep serving*): an
+    /// isolated primary and its successor may then both serve (split brain). Ownership tokens
+    /// expire with the lease in both cases.
     pub strict_lease: bool,
-    /// Timeout for copying a partition to a joining node, in milliseconds. Default 3,600,000 (1 hour);
-    /// 1,000 or more. A move that takes longer is cancelled and retried later. If the application reports
-    /// progress, the timeout runs from the last progress. Short values abort transfers of large partitions;
-    /// with long values a stuck move blocks other moves for a long time.
+    /// Timeout for copying a partition to a joining node, in milliseconds. Default 3,600,000 (1
+    /// hour); 1,000 or more. A move that takes longer is cancelled and retried later. If the
+    /// application reports progress, the timeout runs from the last progress. Short values abort
+    /// transfers of large partitions; with long values a stuck move blocks other moves for a long
+    /// time.
     pub copy_deadline_ms: u64,
     /// Timeout for a former member to release its replica of a partition, in milliseconds. Default
-    /// 600,000 (10 minutes); 1,000 or more. When it expires, the leader closes the cleanup stage, and the
-    /// partition can move again. A late acknowledgement from the former member is rejected.
+    /// 600,000 (10 minutes); 1,000 or more. When it expires, the leader closes the cleanup stage,
+    /// and the partition can move again. A late acknowledgement from the former member is rejected.
     pub cleanup_deadline_ms: u64,
-    /// Timeout for a primary to finish its in-flight work in a planned handover, in milliseconds. Default 10,000.
-    /// When it expires, the successor takes over, and work that still runs loses its ownership. With 0, roles
-    /// always change at once. A failover never waits for the failed node's work.
+    /// Timeout for a primary to finish its in-flight work in a planned handover, in milliseconds.
+    /// Default 10,000. When it expires, the successor takes over, and work that still runs loses
+    /// its ownership. With 0, roles always change at once. A failover never waits for the failed
+    /// node's work.
     #[serde(default = "handover_deadline_ms")]
     pub handover_deadline_ms: u64,
-    /// Maximum number of events that the replicated state keeps for slow hooks and watchers. The same
-    /// number limits the partition changes in all kept events together. Default 8,192; 1 to 65,536. Fixed
-    /// for the life of the cluster. In place of older events, hooks receive the current state of the partitions,
-    /// and event watchers must start over. Every node keeps all these events in memory.
+    /// Maximum number of events that the replicated state keeps for slow hooks and watchers. The
+    /// same number limits the partition changes in all kept events together. Default 8,192; 1 to
+    /// 65,536. Fixed for the life of the cluster. In place of older events, hooks receive the
+    /// current state of the partitions, and event watchers must start over. Every node keeps all
+    /// these events in memory.
     pub events_kept: u32,
 }
 
@@ -130,8 +135,8 @@ impl ClusterConfig {
 /// Defines [`ConfigChange`] from the names of the settings that a running cluster can change.
 macro_rules! changeable {
     ($($(#[$doc:meta])* $field:ident: $type:ty,)+) => {
-        /// A change to the settings of a running cluster: see [`ClusterConfig`]. `None` keeps the current value.
-        /// Running moves continue.
+        /// A change to the settings of a running cluster: see [`ClusterConfig`]. `None` keeps the
+        /// current value. Running moves continue.
         #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         pub struct ConfigChange {

@@ -1,7 +1,8 @@
-//! [`ControlPlane`]: the interface to consensus, a durable replicated log of commands with a leader.
+//! [`ControlPlane`]: the interface to consensus, a durable replicated log of commands with a
+//! leader.
 //!
-//! `clusterkit-raft` implements the trait. Other crates may rely only on the guarantees documented here.
-//! The implementation handles timeouts and retries of proposals.
+//! `clusterkit-raft` implements the trait. Other crates may rely only on the guarantees documented
+//! here. The implementation handles timeouts and retries of proposals.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -57,8 +58,8 @@ pub struct Leadership {
 pub struct Confirmation {
     /// The term of the leadership.
     pub term: u64,
-    /// Time since the confirmation round began. This node was the leader at that moment; another node may
-    /// be the leader now.
+    /// Time since the confirmation round began. This node was the leader at that moment; another
+    /// node may be the leader now.
     pub begun_ago: Duration,
 }
 
@@ -80,7 +81,8 @@ pub struct ControlStats {
     pub applied_index: u64,
     /// Number of other Raft members.
     pub peers: u64,
-    /// The voters. Empty on an external control plane, and until a new node has received the Raft membership.
+    /// The voters. Empty on an external control plane, and until a new node has received the Raft
+    /// membership.
     pub voters: Vec<RaftId>,
     /// How many voters respond to this leader, itself included. `None` on other nodes.
     pub answering: Option<usize>,
@@ -95,15 +97,15 @@ pub enum ProposeError {
     /// The state machine rejected the command: nothing changed.
     #[error(transparent)]
     Rejected(Rejected),
-    /// No leader is known or reachable, and no leader received the command: nothing changed. Retrying later
-    /// can help.
+    /// No leader is known or reachable, and no leader received the command: nothing changed.
+    /// Retrying later can help.
     #[error("no leader is known or reachable: {reason}")]
     NoLeader {
         /// The attempts that were made.
         reason: String,
     },
-    /// The command was sent and no response arrived. It may or may not be applied, immediately or later. The
-    /// caller should read the state before it retries.
+    /// The command was sent and no response arrived. It may or may not be applied, immediately or
+    /// later. The caller should read the state before it retries.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
         /// Why the outcome is unknown.
@@ -115,16 +117,16 @@ pub enum ProposeError {
         /// The reason for the stop.
         reason: String,
     },
-    /// This node is not the leader of the term in which it decided the command, or no quorum currently confirms
-    /// its leadership: nothing changed. The command must not be proposed again; the current leader makes its
-    /// own decision.
+    /// This node is not the leader of the term in which it decided the command, or no quorum
+    /// currently confirms its leadership: nothing changed. The command must not be proposed again;
+    /// the current leader makes its own decision.
     #[error("this node is not the leader of term {term}, or no quorum confirms its leadership")]
     NotLeading {
         /// The term in which the command was decided.
         term: u64,
     },
-    /// A member runs a build that does not know the command: nothing changed. Retrying helps after all
-    /// members run a newer build.
+    /// A member runs a build that does not know the command: nothing changed. Retrying helps after
+    /// all members run a newer build.
     #[error(
         "the command needs feature level {needed}, the cluster is at level {current}: upgrade \
          every node first"
@@ -146,7 +148,8 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// Tells whether the same command can be proposed again without the risk that it is applied twice.
+    /// Tells whether the same command can be proposed again without the risk that it is applied
+    /// twice.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::NoLeader { .. })
@@ -157,7 +160,8 @@ impl ProposeError {
 #[doc(alias = "Consensus", alias = "Raft")]
 #[async_trait]
 pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
-    /// Appends `command` to the Raft log and returns the result of applying it. Works on every node.
+    /// Appends `command` to the Raft log and returns the result of applying it. Works on every
+    /// node.
     ///
     /// # Errors
     /// [`ProposeError`]; each variant documents whether the state may have changed.
@@ -166,8 +170,9 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     /// Dropping the future leaves the outcome unknown.
     async fn propose(&self, command: Command) -> Result<Applied, ProposeError>;
 
-    /// Proposes a `command` that this node decided as the leader of `term`. Only this node commits it, and
-    /// only in that term: the call neither retries nor forwards the command to another leader.
+    /// Proposes a `command` that this node decided as the leader of `term`. Only this node commits
+    /// it, and only in that term: the call neither retries nor forwards the command to another
+    /// leader.
     ///
     /// # Errors
     /// [`ProposeError::NotLeading`] when Raft did not accept the command, otherwise as
@@ -181,33 +186,34 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     /// Returns the current view of this node.
     fn view(&self) -> Arc<View>;
 
-    /// Waits for a view with a version above `after` and returns it. Versions in between may be skipped.
-    /// After shutdown this function never returns.
+    /// Waits for a view with a version above `after` and returns it. Versions in between may be
+    /// skipped. After shutdown this function never returns.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
     async fn changed(&self, after: u64) -> Arc<View>;
 
-    /// As [`Self::changed`], but may sleep through changes of custom data, except those of `key`.
+    /// Like [`Self::changed`], but need not wake up for changes of custom data, except for changes
+    /// of `key`.
     async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
         let _ = key;
         self.changed(after).await
     }
 
-    /// Waits until this node has applied every command that was committed before the call. A read after it is
-    /// linearizable.
+    /// Waits until this node has applied every command that was committed before the call. A read
+    /// after it is linearizable.
     ///
     /// # Errors
-    /// [`ProposeError::NoLeader`] or [`ProposeError::Stopped`] when the last committed index cannot be
-    /// determined.
+    /// [`ProposeError::NoLeader`] or [`ProposeError::Stopped`] when the last committed index cannot
+    /// be determined.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
     async fn read_barrier(&self) -> Result<(), ProposeError>;
 
-    /// Returns the latest confirmation of this node's leadership. Returns `None` if the node is not the
-    /// leader or the implementation has no confirmations; then the node grants no
-    /// leases and marks no node down.
+    /// Returns the latest confirmation of this node's leadership. Returns `None` if the node is not
+    /// the leader or the implementation has no confirmations; then the node grants no leases and
+    /// marks no node down.
     fn confirmed(&self) -> Option<Confirmation> {
         None
     }
@@ -215,8 +221,8 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     /// Returns Raft statistics.
     fn stats(&self) -> ControlStats;
 
-    /// Transfers leadership to another member. Does nothing if this node is not the leader or is the only
-    /// member.
+    /// Transfers leadership to another member. Does nothing if this node is not the leader or is
+    /// the only member.
     ///
     /// # Errors
     /// [`ProposeError`] when no other member took over in time.
@@ -225,8 +231,8 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     /// Dropping the future leaves the outcome unknown.
     async fn transfer_leadership(&self) -> Result<(), ProposeError>;
 
-    /// Transfers leadership as [`Self::transfer_leadership`] does, and prefers the members `preferred`. The
-    /// ability to take over outranks this preference.
+    /// Transfers leadership as [`Self::transfer_leadership`] does, and prefers the members
+    /// `preferred`. The ability to take over outranks this preference.
     ///
     /// # Errors
     /// As [`Self::transfer_leadership`].
@@ -243,9 +249,9 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
         None
     }
 
-    /// Waits until this node, which was removed from the cluster, is no longer a Raft voter. If it stops earlier,
-    /// the others have an unavailable voter when they form a quorum. Returns at once if members have no votes.
-    /// May never return while the quorum is lost.
+    /// Waits until this node, which was removed from the cluster, is no longer a Raft voter. If it
+    /// stops earlier, the others have an unavailable voter when they form a quorum. Returns at once
+    /// if members have no votes. May never return while the quorum is lost.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.

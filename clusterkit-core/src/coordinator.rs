@@ -1,4 +1,5 @@
-//! Decides which commands the leader proposes, from the replicated state, the heartbeats and the time.
+//! Decides which commands the leader proposes, from the replicated state, the heartbeats and the
+//! time.
 //!
 //! Sans-IO: the `handle_*` methods take input, [`Coordinator::decide`] returns the commands to
 //! propose. The coordinator proposes nothing itself and computes no placement: a [`PlanRequest`]
@@ -72,8 +73,9 @@ const SETTLE: Duration = Duration::from_millis(100);
 /// copy data.
 const GATHER: Duration = Duration::from_secs(2);
 
-/// How long the first placement waits for nodes that it knows nothing about, for each 1,024 partitions, if the
-/// replication factor needs more nodes. That is a fraction of the time that moving the partitions to them would take.
+/// How long the first placement waits for nodes that have not appeared yet, if there are fewer
+/// nodes than the replication factor. The wait is this long for each 1,024 partitions, which is a
+/// fraction of the time that moving the partitions to those nodes would take.
 const GATHER_UNKNOWN: Duration = Duration::from_millis(64);
 
 /// The last health report of a node.
@@ -83,7 +85,7 @@ struct Reported {
     /// The number of the heartbeat within its process.
     number: u64,
     report: HealthReport,
-    /// When the node last reported that its own loops were late.
+    /// When the node last reported that its own event loops were lagging.
     late_at: Option<Instant>,
 }
 
@@ -93,7 +95,8 @@ pub struct Coordinator {
     detector: Detector,
     /// The log index that each node has applied, from its last heartbeat.
     applied: BTreeMap<RaftId, LogIndex>,
-    /// When this leader first saw the present outage of each down node, and when the outage began by the log.
+    /// For each down node: when this leader first saw its current outage, and when that outage
+    /// began according to the log.
     down_since: BTreeMap<RaftId, (Instant, UnixMillis)>,
     /// The epoch at which the tracked nodes were last updated.
     tracked: Option<Epoch>,
@@ -120,18 +123,22 @@ pub struct Coordinator {
     leases: LeaseTable,
     /// The new process of each node that asked to be announced in the log.
     returned: BTreeMap<RaftId, Incarnation>,
-    /// The process of each node that is proven dead, and when that was noticed. Outlives a leadership.
+    /// The process of each node that is proven dead, and when that was noticed. Outlives a
+    /// leadership.
     deaths: BTreeMap<RaftId, (Incarnation, Instant)>,
     /// Progress of the copies, as last reported.
     copies: Arc<ProgressTracker>,
-    /// When this process last asked to hand leadership over because other members hear more nodes.
+    /// When this process last requested a transfer of leadership because other members hear nodes
+    /// that it does not.
     silence_handover_at: Option<Instant>,
-    /// For which nodes it has done so, until it hears them again.
+    /// The silent nodes for which this process has requested that transfer. An entry stays until
+    /// the node is heard again.
     attempts: BTreeMap<RaftId, decision::Attempt>,
-    /// When this process last asked to hand leadership over because its node stops or hands its
-    /// roles over.
+    /// When this process last requested a transfer of leadership because its node stops or hands
+    /// its roles over.
     role_handover_at: Option<Instant>,
-    /// The latest time until which that request waits for new primaries to get ownership tokens.
+    /// The deadline until which that transfer of leadership waits for the new primaries to get
+    /// ownership tokens.
     tokens_due: Option<Instant>,
     /// The nodes that can take over Raft leadership, `None` while unknown.
     successors: Option<Vec<RaftId>>,
@@ -191,15 +198,17 @@ impl Coordinator {
         self
     }
 
-    /// Sets the incarnation of the node that this coordinator runs in. A leader whose incarnation is not in
-    /// the replicated state yet marks its own previous process down together with other unreachable nodes.
+    /// Sets the incarnation of the node that this coordinator runs in. A leader whose incarnation
+    /// is not in the replicated state yet marks its own previous process down together with other
+    /// unreachable nodes.
     #[must_use]
     pub const fn with_process(mut self, process: Incarnation) -> Self {
         self.process = Some(process);
         self
     }
 
-    /// Sets how long a member without data may be down before it is removed. Default [`FORGET_DELAY`].
+    /// Sets how long a member without data may be down before it is removed. Default
+    /// [`FORGET_DELAY`].
     #[must_use]
     pub const fn with_forget_delay(mut self, delay: Duration) -> Self {
         self.forget_delay = delay;
@@ -217,9 +226,9 @@ impl Coordinator {
         self.hoped = nodes;
     }
 
-    /// Records that this process is the leader of `term` as node `me`, or with `None` that it is not the
-    /// leader. A new term is a new leadership and clears the state of the old one, even if the process
-    /// saw no other leader.
+    /// Records that this process is the leader of `term` as node `me`, or with `None` that it is
+    /// not the leader. A new term is a new leadership and clears the state of the old one, even if
+    /// the process saw no other leader.
     pub fn handle_leadership(&mut self, me: Option<RaftId>, term: u64, now: Instant) {
         match me {
             Some(me) if !self.detector.is_leading() || self.leases.term() != Some(term) => {
@@ -285,8 +294,8 @@ impl Coordinator {
         heard
     }
 
-    /// Records that a new `process` of `node` has requested its announcement, and the farewell of the
-    /// previous one. `state` is the state applied here.
+    /// Records that a new `process` of `node` has requested its announcement, together with the
+    /// `farewell` of the previous process. `state` is the state that this node has applied.
     ///
     /// After a restart of all nodes, the state cannot accept the start of one node while the others
     /// still count as live. The coordinator then marks all of them down together, without waiting
@@ -337,13 +346,13 @@ impl Coordinator {
         self.detector.handle_sighting(by, of, incarnation, age, now)
     }
 
-    /// Returns the lease book, which handles lease requests and issues grants.
+    /// Returns the lease table, which handles lease requests and issues grants.
     pub const fn leases(&mut self) -> &mut LeaseTable {
         &mut self.leases
     }
 
-    /// Returns whether protected mode is on: too many nodes are down, so only partitions below `min_in_sync`
-    /// get new replicas. `None` unless this process is the leader.
+    /// Returns whether protected mode is on: too many nodes are down, so only partitions below
+    /// `min_in_sync` get new replicas. `None` unless this process is the leader.
     #[must_use]
     pub const fn protected(&self) -> Option<bool> {
         if self.detector.is_leading() {
@@ -434,8 +443,8 @@ impl Coordinator {
         decision
     }
 
-    /// Returns the command that records this leader in the replicated state, until it is applied. The leader proposes
-    /// nothing else before that.
+    /// Returns the command that records this leader in the replicated state, until it is applied.
+    /// The leader proposes nothing else before that.
     #[must_use]
     pub(crate) fn unnamed(&self, state: &ClusterState, at: UnixMillis) -> Option<Command> {
         let node = self.detector.leading()?;
@@ -465,7 +474,8 @@ impl Coordinator {
                 self.detector.remove_strike(node.raft_id);
             }
             if down {
-                // This leader may have skipped the states in which the node was up in between.
+                // A different `status_since` means a new outage: this leader may have skipped the
+                // states in which the node was up in between.
                 let outage = (now, node.status_since);
                 let known = self.down_since.entry(node.raft_id).or_insert(outage);
                 if known.1 != node.status_since {
@@ -475,7 +485,8 @@ impl Coordinator {
         }
     }
 
-    /// Starts moves of the active plan, unless a new plan is needed: it may contain other moves.
+    /// Starts moves of the active plan, unless a new plan is needed, because the new plan may
+    /// contain different moves.
     fn start(
         &mut self,
         state: &ClusterState,
@@ -593,13 +604,15 @@ fn activated(state: &ClusterState) -> usize {
 /// Returns whether the leader may reassign the primaries now.
 pub(crate) fn may_plan_roles(state: &ClusterState) -> bool {
     let nodes = || state.nodes().map(|node| node.raft_id);
-    // While a node hands its roles over and no node is eligible as primary, the present primaries stay.
+    // While a node hands its roles over and no node is eligible as primary, the current primaries
+    // stay.
     let must_stay = state.is_any_handing_over() && !nodes().any(|node| state.may_be_primary(node));
     !state.is_paused(Work::Balance) && !must_stay && state.plan_id().is_none() && is_steady(state)
 }
 
-/// Returns whether a new assignment of the primaries can be carried out, and will last: every partition has a primary that
-/// keeps its role, and every node that a plan could choose is up and has caught up. A sick node holds no other one up.
+/// Returns whether a new assignment of the primaries can be carried out, and will last: every
+/// partition has a primary that keeps its role, and every node that a plan could choose is up and
+/// has caught up. An unhealthy node does not delay the assignment for the other nodes.
 fn is_steady(state: &ClusterState) -> bool {
     if state.handovers().len() > 0 {
         return false;
@@ -609,13 +622,13 @@ fn is_steady(state: &ClusterState) -> bool {
     let is_settled = |node: &Arc<Node>| {
         let departure = state.departure(node);
         if node.status == NodeStatus::Down {
-            // The primaries of a better zone do not wait for its return.
+            // The primaries of a better zone do not wait for this node to return.
             departure.is_evicted() || state.zone_rank(node.raft_id, at) > best_rank
         } else {
             !departure.is_imminent()
         }
     };
-    // If no node is eligible, a plan chooses among all.
+    // If no node is eligible as primary, a plan chooses among all nodes.
     let has_eligible = state.nodes().any(|node| state.may_be_primary(node.raft_id));
     let may_be_chosen = |node: RaftId| !has_eligible || state.may_be_primary(node);
     state.nodes().all(is_settled)

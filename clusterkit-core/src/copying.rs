@@ -1,9 +1,10 @@
-//! Progress reports of partition transfers, sent by the receiving node to the leader and from there to all nodes.
+//! Progress reports of partition transfers, sent by the receiving node to the leader and from there
+//! to all nodes.
 //!
-//! Reports are not part of the replicated state, because each one supersedes the one before. They have one effect:
-//! a transfer that makes progress does not time out ([`crate::coordinator`]). Every node keeps a [`ProgressTracker`]: the
-//! receiving node with its own reports, the leader with those of all nodes, and the others with the reports that
-//! the leader forwards.
+//! Reports are not part of the replicated state, because each one supersedes the one before. They
+//! have one effect: a transfer that makes progress does not time out ([`crate::coordinator`]).
+//! Every node keeps a [`ProgressTracker`]: the receiving node with its own reports, the leader with
+//! those of all nodes, and the others with the reports that the leader forwards.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -99,8 +100,8 @@ impl CopyReport {
         }
     }
 
-    /// Estimates the remaining time at `now` from the average rate since `asked_at`. `None` if the rate or the total
-    /// is unknown, or if the transfer should have finished by then.
+    /// Estimates the remaining time at `now` from the average rate since `asked_at`. `None` if the
+    /// rate or the total is unknown, or if the transfer should have finished by then.
     pub(crate) fn left_ms(&self, asked_at: UnixMillis, now: UnixMillis) -> Option<u64> {
         let CopyProgress { done, total, .. } = self.progress;
         let rest = u128::from(total?.checked_sub(done)?);

@@ -1,8 +1,8 @@
 //! `Departure`: whether a node is going away, and what the cluster may still ask of it.
 //!
-//! Commands store the reasons in the node's record, its intent, its stop and the report of its application.
-//! `ClusterState::departure` collects them, and `Reason::allows` has the table of their effects.
-//! `member/departure.rs` has the steps of a graceful shutdown.
+//! Commands store the reasons in the node's record, its intent, its stop and the report of its
+//! application. `ClusterState::departure` collects them, and `Reason::allows` has the table of
+//! their effects. `member/departure.rs` has the steps of a graceful shutdown.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +14,8 @@ use crate::time::UnixMillis;
 
 /// The reasons for which a node is going away; none if it stays. It is derived, and never stored.
 ///
-/// A node keeps a role only if each of its reasons allows that. Liveness, health and weight are separate conditions.
+/// A node keeps a role only if every one of its reasons allows that role. Liveness, health and
+/// weight are separate conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Departure {
     drain: Drain,
@@ -39,7 +40,7 @@ enum Reason {
     Restart,
     /// The process has announced its stop.
     Stopping,
-    /// The process has said goodbye.
+    /// The process has announced that it exits (its goodbye).
     Stopped,
     /// The data moves away, and the node stays a member.
     Draining,
@@ -49,7 +50,8 @@ enum Reason {
     Evicted,
 }
 
-/// A column of the table. The method of [`Departure`] that reads a column describes it.
+/// A column of the table in `Reason::allows`. Each column is described by the method of
+/// [`Departure`] that reads it.
 #[derive(Clone, Copy)]
 enum Role {
     Primary,
@@ -87,7 +89,8 @@ impl Reason {
         }
     }
 
-    /// The table. `apply` reads the columns `Primary`, `Data` and `Running`, so a change to them needs a feature level.
+    /// Returns whether this reason lets the node keep `role`. `apply` reads the columns `Primary`,
+    /// `Data` and `Running` of this table, so a change to them needs a feature level.
     #[rustfmt::skip]
     const fn allows(self, role: Role) -> bool {
         let row = match self {
@@ -160,7 +163,8 @@ impl Departure {
         self.allows(Role::Data)
     }
 
-    /// Returns whether the node may be a voter or a standby. Otherwise it votes only to keep three voters.
+    /// Returns whether the node may be a voter or a standby. Otherwise it votes only to keep three
+    /// voters.
     #[must_use]
     pub fn may_vote(self) -> bool {
         self.allows(Role::Voter)
@@ -171,7 +175,8 @@ impl Departure {
         self.allows(Role::Awaited)
     }
 
-    /// Returns whether the process is meant to run. Otherwise it counts as stopped already, and its end is no outage.
+    /// Returns whether the process is meant to run. Otherwise it counts as stopped already, and its
+    /// end is no outage.
     pub(crate) fn should_run(self) -> bool {
         self.allows(Role::Running)
     }
@@ -201,7 +206,8 @@ impl Departure {
         self.has(Reason::Leaving)
     }
 
-    /// Returns whether the platform ends the process after a grace period, even if its data has not moved by then.
+    /// Returns whether the platform ends the process after a grace period, even if its data has not
+    /// moved by then.
     #[must_use]
     pub fn has_deadline(self) -> bool {
         self.is_leaving() && self.was_asked_to_stop()
@@ -211,13 +217,15 @@ impl Departure {
         self.is_evicted
     }
 
-    /// Returns whether the membership ends in the absence of the node.
+    /// Returns whether the cluster is removing the node while it is down: the node is both evicted
+    /// and leaving.
     #[must_use]
     pub fn is_forgotten(self) -> bool {
         self.is_evicted && self.is_leaving()
     }
 
-    /// Returns whether a process that has ended may be followed by another: the node is not ephemeral.
+    /// Returns whether a process that has ended may be followed by another: the node is not
+    /// ephemeral.
     pub(crate) const fn may_return(self) -> bool {
         !self.is_ephemeral
     }
@@ -231,7 +239,7 @@ impl Departure {
         self.has(Reason::Restart)
     }
 
-    /// Returns whether the process is shutting down, or `prestop` has cleared it to.
+    /// Returns whether the process is shutting down, or `prestop` has cleared it to shut down.
     pub(crate) fn is_imminent(self) -> bool {
         self.is_graceful() || (self.was_asked_to_stop() && self.is_restart_declared())
     }
@@ -247,7 +255,8 @@ impl Departure {
         self.stop_request.is_some_and(|until| now < until)
     }
 
-    /// Returns whether the request to stop has expired at `now`, although the process should keep running.
+    /// Returns whether the request to stop has expired at `now`, although the process should keep
+    /// running.
     #[must_use]
     pub fn is_stop_abandoned(self, now: UnixMillis) -> bool {
         self.was_asked_to_stop() && !self.wants_to_stop(now) && self.should_run()
@@ -260,7 +269,8 @@ impl Departure {
         now: UnixMillis,
     ) -> impl Iterator<Item = &'static str> {
         let is_shown = move |reason: &Reason| match reason {
-            // An ephemeral node stays for as long as it runs.
+            // An ephemeral node is not going away while it runs, so this reason is shown only when
+            // it is not live.
             Reason::Ephemeral => self.is_ephemeral && !status.is_live(),
             Reason::StopRequested => self.wants_to_stop(now),
             _ => self.has(*reason),
@@ -268,7 +278,7 @@ impl Departure {
         Reason::ALL.into_iter().filter(is_shown).map(Reason::as_str)
     }
 
-    /// Asserts what holds between two commands for a member with `status`.
+    /// Asserts the invariants that hold between any two commands for a member with `status`.
     pub(crate) fn debug_assert_invariants(self, status: NodeStatus) {
         debug_assert!(
             status == NodeStatus::Down || !(self.is_evicted || self.has(Reason::Stopped)),
@@ -290,7 +300,8 @@ impl Node {
     /// Tells whether plans may place data on the node: it is active, or down and expected back.
     #[must_use]
     pub fn takes_data(&self) -> bool {
-        // A topology has only this record, so no reason that is stored elsewhere may deny data.
+        // A topology has only the node's record, so a reason that is stored elsewhere must never
+        // keep data off the node.
         Departure::new(self, None, None, None).takes_data() && self.would_take_data()
     }
 }

@@ -1,38 +1,42 @@
 //! Failure detector of the leader: heartbeats with a timeout, cross-checked by indirect probes.
 //!
-//! A [`Detector`] only finds nodes that are unreachable or have recovered. [`crate::coordinator`] turns its
-//! verdicts into commands and promotions. [`crate::lease`] limits what a node may still do while it
-//! cannot reach the leader.
+//! A [`Detector`] only finds nodes that are unreachable or have recovered. [`crate::coordinator`]
+//! turns its verdicts into commands and promotions. [`crate::lease`] limits what a node may still
+//! do while it cannot reach the leader.
 //!
-//! A tracked node is *up* while its heartbeats arrive and *suspect* after the heartbeat timeout, which is the
-//! lease plus the drift margin. It is *down* once that is committed to the Raft log, and *up* again when
-//! its heartbeats resume. The detector collects suspects for one window and reports them down
-//! together. Suspects that refuse connections need no window, unless other nodes are late too.
+//! A tracked node is *up* while its heartbeats arrive and *suspect* after the heartbeat timeout,
+//! which is the lease plus the drift margin. It is *down* once that is committed to the Raft log,
+//! and *up* again when its heartbeats resume. The detector collects suspects for one window and
+//! reports them down together. Suspects that refuse connections need no window, unless other nodes
+//! are late too.
 //!
-//! Members also probe each other ([`Mesh`]) and send the successful probes (*sightings*) to the leader. A suspect
-//! that other members have seen is *vouched for*: it is not reported down, but gets no lease, because
-//! its link to the leader is broken. A member that reaches it is a better leader;
-//! [`Verdicts::hearers`] lists these members. If no possible leader reaches every node, the detector
-//! reports the suspect down after [`seen_by_others_limit`](DetectorConfig::seen_by_others_limit), so that its
-//! partitions get new primaries.
+//! Members also probe each other ([`Mesh`]) and send the successful probes (*sightings*) to the
+//! leader. A suspect that other members have seen is *vouched for*: it is not reported down, but
+//! gets no lease, because its link to the leader is broken. A member that reaches it is a better
+//! leader; [`Verdicts::hearers`] lists these members. If no possible leader reaches every node, the
+//! detector reports the suspect down after
+//! [`seen_by_others_limit`](DetectorConfig::seen_by_others_limit), so that its partitions get new
+//! primaries.
 //!
 //! Invariants:
 //! - a node whose heartbeat arrived within the lease is never reported down;
-//! - a node that a live member has seen within the heartbeat timeout is not reported down before its heartbeats
-//!   have been missing for the [`seen_by_others_limit`](DetectorConfig::seen_by_others_limit). A leader that is
-//!   partitioned from one node therefore cannot remove it;
+//! - a node that a live member has seen within the heartbeat timeout is not reported down before
+//!   its heartbeats have been missing for the
+//!   [`seen_by_others_limit`](DetectorConfig::seen_by_others_limit). A leader that is partitioned
+//!   from one node therefore cannot remove it;
 //! - sightings only delay verdicts. A dead node is not seen again, and its last sighting expires
 //!   before the window ends if the window is longer than the heartbeat interval;
 //! - a node is reported down only if an earlier poll already suspected it. Queued heartbeats
 //!   are therefore handled first;
 //! - after a late poll, no node is reported down for one window, up to four times in a row: the
 //!   leader itself was paused or had no CPU time;
-//! - a leader that is scheduled late adds a grace to the heartbeat timeout, as in Lifeguard: several times the time
-//!   that it has recently lost. A node that refuses connections gets none;
+//! - a leader that is scheduled late adds a grace period to the heartbeat timeout, as in Lifeguard.
+//!   The grace period is a multiple of the leader's recent scheduling delay. A node that refuses
+//!   connections gets no grace period;
 //! - a new leader reports no node down for one full lease;
-//! - missed heartbeats count only while a quorum confirms this leader. A leader that was partitioned from all
-//!   nodes starts again like a new leader once it is confirmed. Before its first confirmation, a leader
-//!   reports no node down.
+//! - missed heartbeats count only while a quorum confirms this leader. A leader that was
+//!   partitioned from all nodes starts again like a new leader once it is confirmed. Before its
+//!   first confirmation, a leader reports no node down.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -60,8 +64,8 @@ use sighting::{Sighting, Stranded, Vouched};
 /// nodes: a wrong verdict costs a failover, a missing one leaves partitions without a primary.
 const EXCUSES_MAX: u32 = 4;
 
-/// A confirmation of the leadership older than the lease divided by this number is too old for
-/// silence to count. An election takes less time, so another leader may exist by then.
+/// Missed heartbeats do not count while the last confirmation of the leadership is older than the
+/// lease divided by this number. An election takes less time, so another leader may exist by then.
 const CONFIRMED_PART: u32 = 2;
 
 /// How often per lease an unconfirmed leader checks again whether it is confirmed.
@@ -70,7 +74,8 @@ const LOOKS_PER_LEASE: u32 = 4;
 /// The time between the poll that suspects a refusing node and the one that may report it.
 const RECHECK: Duration = Duration::from_millis(1);
 
-/// The largest number of strikes remembered. The return delay reaches its maximum earlier.
+/// The largest number of strikes (recent failures) that is remembered for a node. The return delay
+/// reaches its maximum with fewer strikes.
 const STRIKES_MAX: u32 = 16;
 
 /// The detector's verdict on a node.
@@ -116,14 +121,16 @@ pub struct Verdicts {
     /// Suspects that are not in `down` although their window has passed, because other members see
     /// them.
     pub seen_by_others: Vec<RaftId>,
-    /// Members that reach nodes in `seen_by_others`, those that reach the most first. Each is a better leader.
+    /// Members that reach nodes in `seen_by_others`, sorted so that the member that reaches the
+    /// most nodes comes first. Each would be a better leader.
     pub hearers: Vec<RaftId>,
-    /// Nodes in `down` that other members still see: [`DetectorConfig::seen_by_others_limit`] has expired.
+    /// Nodes in `down` that other members still see: [`DetectorConfig::seen_by_others_limit`] has
+    /// expired.
     pub down_although_seen: Vec<RaftId>,
     /// Nodes that are marked down and stay silent, although other members keep seeing them.
     pub(crate) stranded: Vec<Stranded>,
-    /// Flapping nodes whose heartbeats have resumed. They stay down until heartbeats have arrived for this long
-    /// without a gap.
+    /// Flapping nodes whose heartbeats have resumed. They stay down until heartbeats have arrived
+    /// for this long without a gap.
     pub returning: Vec<(RaftId, Duration)>,
     /// When to poll again at the latest. Always later than this poll.
     pub next: Instant,
@@ -134,10 +141,11 @@ struct Tracked {
     down_in_log: bool,
     incarnation: Incarnation,
     last_heard: Instant,
-    /// While down: since when heartbeats have arrived without a gap of a lease.
+    /// While the node is down: the time since which its heartbeats have arrived without a gap
+    /// longer than a lease.
     heard_since: Option<Instant>,
     suspect_since: Option<Instant>,
-    /// Whether it has refused a connection since its last heartbeat.
+    /// Whether the node has refused a connection since its last heartbeat.
     refuses: bool,
     /// When a verdict was last issued that the log has not confirmed.
     issued_at: Option<Instant>,
@@ -145,7 +153,7 @@ struct Tracked {
     struck_at: Instant,
     /// The last sighting by each node that has recently seen this one.
     sightings: Vec<Sighting>,
-    /// Since when there has always been such a sighting.
+    /// The time since which `sightings` has continuously held a recent sighting.
     sighted_since: Instant,
 }
 
@@ -170,8 +178,8 @@ impl Tracked {
         now.saturating_since(self.last_heard) >= config.patience()
     }
 
-    /// Returns the strikes that count at `now`: one expires with every `memory` without a new
-    /// strike.
+    /// Returns the number of unexpired strikes at `now`. One strike expires for each period of
+    /// `memory` that passes without a new strike.
     fn strikes(&self, memory: Duration, now: Instant) -> u32 {
         let faded = now.saturating_since(self.struck_at).as_nanos() / memory.as_nanos().max(1);
         self.strikes
@@ -226,8 +234,8 @@ pub struct Detector {
     /// Until when no node is reported down, because this process was late.
     excused_until: Instant,
     excuses: u32,
-    /// How often verdicts were delayed because most nodes reported late loops, since the last time
-    /// without suspects.
+    /// How many times verdicts were delayed because most nodes reported lagging event loops. It is
+    /// reset when no node is suspect.
     doubts: u32,
     /// What [`LocalHealth`] adds to the heartbeat timeout.
     grace: Duration,
@@ -269,8 +277,8 @@ impl Detector {
 
     /// Starts detection: this process, node `me`, became leader.
     ///
-    /// All heartbeat timers restart at `now`: the previous leader may have granted leases until this
-    /// moment, and no node has sent a heartbeat to this leader yet.
+    /// All heartbeat timers restart at `now`: the previous leader may have granted leases until
+    /// this moment, and no node has sent a heartbeat to this leader yet.
     pub fn lead(&mut self, me: RaftId, now: Instant) {
         self.leading = Some(me);
         self.cut_at = None;
@@ -292,8 +300,8 @@ impl Detector {
     /// round known at `now`. Call it before each poll.
     ///
     /// While the last round is too old, no node is reported down. After that, the first recent
-    /// round restarts all heartbeat timers at `now`. Time between two calls does not count:
-    /// otherwise a leader that calls this rarely would start again forever.
+    /// round restarts all heartbeat timers at `now`. The time between two calls is ignored:
+    /// otherwise a leader that rarely calls this method would restart its timers forever.
     pub fn confirm(&mut self, begun_at: Instant, now: Instant) {
         let Some(me) = self.leading else { return };
         let is_long = |since: Instant| {
@@ -304,14 +312,15 @@ impl Detector {
             self.unconfirmed = true;
             return;
         }
-        // The first confirmation may have taken long, too.
+        // Also restart the timers if the first confirmation took too long.
         if self.unconfirmed || self.awaits_first_since.is_some_and(is_long) {
             self.lead(me, now);
         }
         self.awaits_first_since = None;
     }
 
-    /// Returns whether a quorum has confirmed this leader, and the last confirmation was recent when it was checked.
+    /// Returns whether a quorum has confirmed this leader, and the last confirmation was recent
+    /// when it was checked.
     fn is_confirmed(&self) -> bool {
         planted!(CountUnconfirmedSilence => return !self.unconfirmed);
         !self.unconfirmed && self.awaits_first_since.is_none()
@@ -401,7 +410,8 @@ impl Detector {
                 _ => tracked.heard_since = Some(now),
             }
         } else {
-            // Heard before the log marked it down: withdraw the verdict.
+            // The heartbeat arrived before the node was marked down in the Raft log, so withdraw
+            // the verdict.
             tracked.issued_at = None;
         }
         tracked.last_heard = tracked.last_heard.max(now);
@@ -433,7 +443,8 @@ impl Detector {
             .map_or(0, |tracked| tracked.strikes(self.config.strike_memory, now))
     }
 
-    /// Returns when the last heartbeat of `node` arrived, or when its heartbeat timer was restarted.
+    /// Returns when the last heartbeat of `node` arrived, or when its heartbeat timer was
+    /// restarted.
     #[must_use]
     pub fn last_heard(&self, node: RaftId) -> Option<Instant> {
         self.nodes.get(&node).map(|tracked| tracked.last_heard)
@@ -482,8 +493,8 @@ impl Detector {
         verdicts
     }
 
-    /// Delays verdicts for one window. Call it when most nodes report lagging event loops. Works at most
-    /// four times while any node is suspect, so that a dead node is still reported down.
+    /// Delays verdicts for one window. Call it when most nodes report lagging event loops. Works at
+    /// most four times while any node is suspect, so that a dead node is still reported down.
     pub fn excuse(&mut self, now: Instant) {
         if self.doubts < EXCUSES_MAX && now >= self.excused_until {
             self.doubts += 1;
@@ -536,9 +547,9 @@ impl Detector {
                     waiting = true;
                 }
                 Some(_) if is_excused => waiting = true,
-                // Keep its window open: a sighting from before its death expires by then. After the
-                // window, a node that is still seen delays no other, and gets a new window when the
-                // sightings end.
+                // Keep the node's window open: a sighting from before its death expires before the
+                // window ends. After the window, a node that is still seen does not delay the
+                // verdicts on other nodes, and gets a new window when the sightings end.
                 Some(since) if is_vouched && now < since + config.window => waiting = true,
                 Some(_) if is_vouched => verdicts.seen_by_others.push(*id),
                 Some(_) if node.issued_at.is_none_or(reissue) => due.push(*id),

@@ -1,8 +1,8 @@
 //! Events: the outputs of [`crate::state::ClusterState::apply`].
 //!
-//! Every node applies the same commands, so every node sees the same events in the same order. The replicated
-//! state identifies nodes by [`RaftId`]. [`EventKind::resolve`] replaces these ids, for the application's hooks
-//! and for the JSON documents of the HTTP API.
+//! Every node applies the same commands, so every node sees the same events in the same order. The
+//! replicated state identifies nodes by [`RaftId`]. [`EventKind::resolve`] replaces these ids, for
+//! the application's hooks and for the JSON documents of the HTTP API.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -68,8 +68,8 @@ macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident($details:ty) = $name:literal,)+) => {
         /// The kind of an event with its details.
         ///
-        /// `N` is a node: its Raft id in the replicated state, its record ([`Node`]) in a hook, its id in a JSON
-        /// document. `T` is a time, which is a string in JSON documents.
+        /// `N` is a node: its Raft id in the replicated state, its record ([`Node`]) in a hook, its
+        /// id in a JSON document. `T` is a time, which is a string in JSON documents.
         #[derive(Clone, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum EventKind<N = RaftId, T = UnixMillis> {
@@ -106,7 +106,8 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Partitions entered another stage or changed their primary. One event holds all changes of a command.
+    /// Partitions entered another stage or changed their primary. One event holds all changes of a
+    /// command.
     PartitionsChanged(PartitionsChanged<N>) = "partitions_changed",
     /// A node became active for the first time.
     NodeJoined(NodeJoined<N>) = "node_joined",
@@ -136,7 +137,8 @@ kinds! {
     WorkPaused(WorkPaused) = "work_paused",
     /// An operator resumed a kind of work.
     WorkResumed(WorkResumed) = "work_resumed",
-    /// A node reported that it is unhealthy, or another reason for it, such as a damaged replica.
+    /// A node reported that it is unhealthy, or reported a different reason for being unhealthy,
+    /// such as a damaged replica.
     NodeUnhealthy(NodeUnhealthy<N>) = "node_unhealthy",
 }
 
@@ -190,8 +192,8 @@ impl<N: fmt::Debug, T: fmt::Debug> fmt::Debug for EventKind<N, T> {
 }
 
 impl<N, T> EventKind<N, T> {
-    /// Returns the partition changes. Empty for other kinds of events, and for old events whose changes were
-    /// dropped.
+    /// Returns the partition changes. Empty for other kinds of events, and for old events whose
+    /// changes were dropped.
     #[must_use]
     pub fn changes(&self) -> &[PartitionChanged<N>] {
         match self {
@@ -202,7 +204,7 @@ impl<N, T> EventKind<N, T> {
 }
 
 impl EventKind {
-    /// Returns the event with the nodes that `node` returns and the times that `time` returns. Leaves out
+    /// Returns the event with each node mapped by `node` and each time mapped by `time`. Leaves out
     /// nodes for which `node` returns `None`. Returns `None` if the event is about such a node.
     #[must_use]
     pub fn resolve<N, T>(
@@ -336,13 +338,13 @@ pub struct NodeLeft<N = Arc<Node>> {
     pub partitions_replica: Vec<PartitionId>,
 }
 
-/// A node reported that it is unhealthy, or another reason for it.
+/// A node reported that it is unhealthy, or reported a different reason for being unhealthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeUnhealthy<N = Arc<Node>> {
     /// The node.
     pub node: N,
-    /// The reason, for people; may be empty.
+    /// The human-readable reason; may be empty.
     pub reason: Arc<str>,
 }
 
@@ -400,8 +402,8 @@ pub struct LeaderChanged<N = Arc<Node>> {
 pub struct PartitionLost<N = Arc<Node>> {
     /// The partition.
     pub partition: PartitionId,
-    /// The member whose replica replaces the lost one although it may lack writes. `None` if no replica with
-    /// data is left.
+    /// The member whose replica replaces the lost one although it may lack writes. `None` if no
+    /// replica with data is left.
     pub recovered_from: Option<N>,
 }
 
@@ -453,8 +455,8 @@ pub struct WorkResumed {
 pub struct PartitionsChanged<N = RaftId> {
     /// Number of changed partitions.
     pub partitions: u32,
-    /// One change for each affected pair of partition and node. The state drops the changes of old events:
-    /// see [`crate::state::ClusterState::dropped_after`].
+    /// One change for each affected pair of partition and node. The state drops the changes of old
+    /// events: see [`crate::state::ClusterState::dropped_after`].
     pub changes: Vec<PartitionChanged<N>>,
 }
 
@@ -467,7 +469,8 @@ pub struct PartitionChanged<N = RaftId> {
     pub stage: ChangeStage,
     /// The id of the stage. `target` must include it in its acknowledgement.
     pub stage_id: StageId,
-    /// All in-sync replicas except `target`, the best source first. For `Releasing`, the successor comes first.
+    /// All in-sync replicas except `target`, the best source first. For `Releasing`, the successor
+    /// comes first.
     pub sources: Vec<N>,
     /// The affected node.
     pub target: N,
@@ -479,8 +482,8 @@ pub struct PartitionChanged<N = RaftId> {
     pub old_primary: Option<N>,
     /// The primary after the change.
     pub new_primary: Option<N>,
-    /// The epoch during which `target` fell behind: its replica has every write of earlier epochs. `None`
-    /// requests a full copy.
+    /// The epoch during which `target` fell behind: its replica has every write of earlier epochs.
+    /// `None` requests a full copy.
     pub behind_since: Option<Epoch>,
     /// The partition's epoch after the change.
     pub epoch: Epoch,
@@ -501,7 +504,7 @@ row!(PartitionChanged<N> {
 });
 
 impl PartitionChanged {
-    /// Returns the change with the nodes that `node` returns, like [`EventKind::resolve`].
+    /// Returns the change with each node mapped by `node`, like [`EventKind::resolve`].
     #[must_use]
     pub fn resolve<N>(self, node: impl Fn(RaftId) -> Option<N>) -> Option<PartitionChanged<N>> {
         Some(PartitionChanged {
@@ -530,8 +533,8 @@ impl PartitionChanged {
 pub enum ChangeStage {
     /// Copy the partition from a source, then acknowledge.
     Syncing,
-    /// Finish the in-flight work on the partition, then acknowledge: the first node of `sources` takes over from
-    /// the target. The target stays the primary until then.
+    /// Finish the in-flight work on the partition, then acknowledge: the first node of `sources`
+    /// takes over from the target. The target stays the primary until then.
     Releasing,
     /// The target has the role `role`.
     Switched,
@@ -616,9 +619,11 @@ row!(CopyVerdict { partition, verdict });
 pub enum CopyState {
     /// The replica is in sync and can serve.
     Current,
-    /// The replica has every write of epochs before this one and may lack later writes: a delta is enough.
+    /// The replica has every write of epochs before this one and may lack later writes: a delta is
+    /// enough.
     Behind(Epoch),
-    /// The replica may have writes that the cluster does not have. The application decides what to do with them.
+    /// The replica may have writes that the cluster does not have. The application decides what to
+    /// do with them.
     Diverged,
     /// The node is not a member of the partition.
     Foreign,
@@ -640,8 +645,8 @@ pub enum PlanTrigger {
     Repair,
     /// An operator requested a rebalance.
     Manual,
-    /// The balance can be improved, for example after a change of a weight, a zone or the replication
-    /// factor.
+    /// The balance can be improved, for example after a change of a weight, a zone or the
+    /// replication factor.
     Rebalance,
 }
 

@@ -2,8 +2,9 @@
 //!
 //! [`Partitioner`] maps a key. [`HashConfig`] is the setting that all nodes of a cluster share.
 //! [`HashDescription`] is its published form, so that clients in other languages compute the same
-//! partitions; the manual's page "Hashing" defines the algorithms with test vectors. [`crate::topology`] maps
-//! partitions to nodes. The JSON form of the description is in `clusterkit-http::api`.
+//! partitions; the manual's page "Hashing" defines the algorithms with test vectors.
+//! [`crate::topology`] maps partitions to nodes. The JSON form of the description is in
+//! `clusterkit-http::api`.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -40,8 +41,8 @@ pub enum HashAlgorithm {
     #[default]
     #[serde(rename = "xxh3_64")]
     Xxh3_64,
-    /// The first 4 bytes of MD5 as a big-endian integer, reduced by modulo. Clients of the Go releases use
-    /// this algorithm.
+    /// The first 4 bytes of MD5 as a big-endian integer, reduced by modulo. Clients of the Go
+    /// releases use this algorithm.
     #[serde(rename = "md5")]
     Md5,
     /// FNV-1a with 32 bits, reduced by modulo.
@@ -59,7 +60,8 @@ impl HashAlgorithm {
     /// Every built-in algorithm of this version.
     pub const ALL: [Self; 4] = [Self::Xxh3_64, Self::Md5, Self::Fnv1a32, Self::Sha256];
 
-    /// Returns the name on the wire. For a custom hash it returns `custom`, and `Display` has the whole name.
+    /// Returns the name on the wire. For a custom hash it returns `custom`, and `Display` has the
+    /// whole name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -81,8 +83,8 @@ impl HashAlgorithm {
         self.hash_key(key)
     }
 
-    // Takes a reference, so that a lookup does not copy the space of a `CustomHash`. With a mere hint, the compiler
-    // leaves a call in every lookup.
+    // Takes a reference, so that a lookup does not copy an enum as large as a `CustomHash`. With a
+    // plain `#[inline]` hint, the compiler leaves a call in every lookup.
     #[inline(always)]
     fn hash_key(&self, key: &[u8]) -> u64 {
         match self {
@@ -180,8 +182,8 @@ fn fnv1a_32(key: &[u8]) -> u32 {
 pub enum Reduction {
     /// `hash % count`.
     Modulo,
-    /// `(hash as u128 * count) >> 64`. Uses the high bits: doubling the count splits each partition into
-    /// two neighbours.
+    /// `(hash as u128 * count) >> 64`. Uses the high bits: doubling the count splits each partition
+    /// into two neighbours.
     MultiplyShift,
 }
 
@@ -210,7 +212,8 @@ impl Reduction {
         PartitionId(u32::try_from(reduced).expect("invariant: reduced below a u32 count"))
     }
 
-    /// Returns the partition of `before` partitions that has the keys of `child`, one of `after`, a multiple of `before`.
+    /// Returns the partition that had the keys of `child` when there were `before` partitions.
+    /// `child` is one of `after` partitions, and `after` is a multiple of `before`.
     #[must_use]
     pub const fn parent(self, child: PartitionId, before: u32, after: u32) -> PartitionId {
         PartitionId(match self {
@@ -232,13 +235,14 @@ impl fmt::Display for Reduction {
 pub struct HashConfig {
     /// The algorithm.
     pub algorithm: HashAlgorithm,
-    /// Whether only the group (hash tag) of a key is hashed, if it has one: the text between the first `{` and the
-    /// next `}`. So `{user:1}:cart` and `{user:1}:name` are in one partition. Default false.
+    /// Whether only the group (hash tag) of a key is hashed, if it has one: the text between the
+    /// first `{` and the next `}`. So `{user:1}:cart` and `{user:1}:name` are in one partition.
+    /// Default false.
     pub key_groups: bool,
 }
 
-/// The stored form. A build that does not know the name fails to decode it, instead of mapping keys to the wrong
-/// partitions.
+/// The stored form. A build that does not know the name fails to decode it, instead of mapping keys
+/// to the wrong partitions.
 #[derive(Serialize, Deserialize)]
 struct Named {
     algorithm: String,
@@ -302,8 +306,9 @@ impl HashConfig {
         self
     }
 
-    /// Returns the published name: that of the algorithm, with the suffix `+groups` if there are key groups. So a
-    /// client that does not support them rejects the cluster. Only `Display` has the whole name of a custom hash.
+    /// Returns the published name: the name of the algorithm, with the suffix `+groups` if there
+    /// are key groups. The suffix makes a client that does not support key groups reject the
+    /// cluster. Only `Display` has the whole name of a custom hash.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match (self.algorithm, self.key_groups) {
@@ -333,14 +338,14 @@ impl HashConfig {
     /// Checks that the configuration can serve `partition_count` partitions.
     ///
     /// # Errors
-    /// [`ConfigError`] when the count is not 1 to [`PARTITIONS_MAX`]. With many more partitions, modulo of a
-    /// 32-bit hash would spread keys unevenly.
+    /// [`ConfigError`] when the count is not 1 to [`PARTITIONS_MAX`]. With many more partitions,
+    /// modulo of a 32-bit hash would spread keys unevenly.
     pub fn validate(&self, partition_count: u32) -> Result<(), ConfigError> {
         Partitioner::new(*self, partition_count).map(|_| ())
     }
 
-    /// Returns the description with which a client in another language can compute partitions. Its `algorithm` is
-    /// [`Self::name`].
+    /// Returns the description with which a client in another language can compute partitions. Its
+    /// `algorithm` is [`Self::name`].
     #[must_use]
     pub const fn describe(&self, partition_count: u32) -> HashDescription<'static> {
         HashDescription {
@@ -376,13 +381,13 @@ pub struct HashDescription<'a> {
 }
 
 impl HashDescription<'_> {
-    /// Returns the partitioner for this description. That of a custom hash lacks the
+    /// Returns the partitioner for this description. For a custom hash, the partitioner lacks the
     /// [function](CustomHash::has_function).
     ///
     /// # Errors
-    /// [`ConfigError`] when this version does not know the algorithm, or knows it with another encoding,
-    /// reduction or seed, or when the count is out of range. The caller must then stop: a guess would send
-    /// keys to the wrong partitions.
+    /// [`ConfigError`] when this version does not know the algorithm, or knows it with another
+    /// encoding, reduction or seed, or when the count is out of range. The caller must then stop: a
+    /// guess would send keys to the wrong partitions.
     pub fn partitioner(&self) -> Result<Partitioner, ConfigError> {
         let config: HashConfig = self.algorithm.parse()?;
         let ours = config.describe(self.modulo);
@@ -462,11 +467,13 @@ impl Partitioner {
     /// Returns the partition of `key`.
     ///
     /// # Panics
-    /// For a custom hash without its [function](CustomHash::has_function), or one that returns no valid partition.
+    /// For a custom hash without its [function](CustomHash::has_function), or one that returns no
+    /// valid partition.
     #[must_use]
     #[inline]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
-        // All algorithms together are too large to be inlined into a lookup, the default alone is not.
+        // The code of all algorithms together is too large to be inlined into a lookup, so only the
+        // default algorithm is inlined.
         match (&self.config.algorithm, self.config.key_groups) {
             (HashAlgorithm::Xxh3_64, false) => {
                 let reduction = HashAlgorithm::Xxh3_64.reduction();
@@ -490,11 +497,12 @@ impl Partitioner {
     }
 }
 
-/// A hash algorithm supplied by the application. Every node and client of a cluster gets it by its option `key_hasher`.
+/// A hash algorithm supplied by the application. Every node and client of a cluster receives it
+/// through the option `key_hasher`.
 ///
-/// [`HashAlgorithm`] implements this trait. An implementation must be a pure function of the key and the
-/// same on every machine and in every version of the application. If it changes, keys are no longer found.
-/// It must accept any bytes as a key. [`check_hasher`] tests an implementation.
+/// [`HashAlgorithm`] implements this trait. An implementation must be a pure function of the key
+/// and the same on every machine and in every version of the application. If it changes, keys are
+/// no longer found. It must accept any bytes as a key. [`check_hasher`] tests an implementation.
 ///
 /// ```
 /// use core::num::NonZeroU32;
@@ -515,15 +523,15 @@ impl Partitioner {
 /// assert_eq!(hasher.partition(b"\x21orders", count), hasher.partition(b"\x21users", count));
 /// ```
 pub trait KeyHasher: fmt::Debug + Send + Sync {
-    /// Returns the name under which the algorithm is published: 1 to 64 ASCII letters, digits, `_`, `-` or `.`, and not
-    /// one of [`HashAlgorithm::ALL`].
+    /// Returns the name under which the algorithm is published: 1 to 64 ASCII letters, digits, `_`,
+    /// `-` or `.`, and not one of [`HashAlgorithm::ALL`].
     fn name(&self) -> &str;
 
     /// Returns the hash of `key`.
     fn hash(&self, key: &[u8]) -> u64;
 
-    /// Returns the method that maps the hash to a partition number. Multiply-shift needs a hash that uses
-    /// all 64 bits.
+    /// Returns the method that maps the hash to a partition number. Multiply-shift needs a hash
+    /// that uses all 64 bits.
     fn reduction(&self) -> Reduction;
 
     /// Returns the partition of `key` among `count`.

@@ -1,6 +1,7 @@
 //! [`Health`]: the status that an application reports about its own node.
 //!
-//! A node sends it to the leader with its heartbeats. `state/primaries/fitness.rs` and [`crate::coordinator`] act on it.
+//! A node sends it to the leader with its heartbeats. `state/primaries/fitness.rs` and
+//! [`crate::coordinator`] act on it.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -32,10 +33,12 @@ pub enum Health {
     /// The node can do its work.
     #[default]
     Healthy,
-    /// The node should not be a primary. In-sync replicas on other nodes are promoted in its place; a
-    /// partition without one keeps its primary. The node keeps its replicas and no data moves.
+    /// The node should not be a primary. In-sync replicas on other nodes are promoted in its place;
+    /// a partition without another in-sync replica keeps its primary. The node keeps its replicas
+    /// and no data moves.
     Unhealthy,
-    /// The cluster should treat the node as down, although it runs, until it reports another status.
+    /// The cluster should treat the node as down, although it runs, until it reports another
+    /// status.
     Down,
 }
 
@@ -65,8 +68,8 @@ pub struct HealthReport {
     pub health: Health,
     /// The reason given by the application, at most 256 bytes.
     pub reason: Arc<str>,
-    /// Whether the application's runtime is blocked, so that it cannot finish its in-flight work. Other nodes then
-    /// take over its primary roles at once.
+    /// Whether the application's runtime is blocked, so that it cannot finish its in-flight work.
+    /// Other nodes then take over its primary roles at once.
     #[serde(default)]
     pub is_blocked: bool,
     /// Whether the node refuses writes for lack of disk space.
@@ -122,15 +125,18 @@ pub struct UnhealthyReport {
     pub reason: Arc<str>,
     /// When the cluster first learned that the node is not healthy.
     pub since: UnixMillis,
-    /// Whether the node cannot serve the partitions of which it stays the primary: see [`HealthReport::is_blocked`].
+    /// Whether the node cannot serve the partitions of which it stays the primary: see
+    /// [`HealthReport::is_blocked`].
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_blocked: bool,
-    /// See [`HealthReport::is_disk_full`]. Read it through `ClusterState::is_disk_full`, which knows older levels too.
+    /// See [`HealthReport::is_disk_full`]. Read it through `ClusterState::is_disk_full`, which also
+    /// handles older feature levels.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub(crate) is_disk_full: bool,
 }
 
-/// The last version of a state, in which it has no data.
+/// The final version of an application's state. In this version the state is retired and has no
+/// data.
 pub const RETIRED: u32 = u32::MAX;
 
 /// What a process reports about its application: see `state/replicas/application.rs`.
@@ -138,19 +144,23 @@ pub const RETIRED: u32 = u32::MAX;
 #[serde(default)]
 #[non_exhaustive]
 pub struct ApplicationReport {
-    /// The version of each state in this build, unless it is 0.
+    /// The version of each of the application's states in this build. States with version 0 are
+    /// left out.
     pub versions: BTreeMap<String, u32>,
-    /// Whether this node keeps the versions of the cluster from rising.
+    /// Whether this node prevents the cluster from raising the versions of the application's
+    /// states.
     pub holds_version: bool,
     /// The partitions whose replicas have halted at an entry that this build cannot apply.
     pub halted: BTreeSet<PartitionId>,
     /// Whether the node does not return after its process has ended.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub is_ephemeral: bool,
-    /// If the process was asked to stop, until when that is valid: see `platform/prestop.rs`.
+    /// If the process was asked to stop, the time at which that request expires: see
+    /// `platform/prestop.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_request: Option<UnixMillis>,
-    /// Whether primaries must wait for a missing replica without a limit, if this node says so: see `state/replicas/awaited.rs`.
+    /// Whether primaries must wait indefinitely for a missing replica, or `None` if this node has
+    /// no such setting: see `state/replicas/awaited.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub awaits_replicas: Option<bool>,
     /// The waits and failures that the node reports.
@@ -159,7 +169,8 @@ pub struct ApplicationReport {
     /// The machine on which the process runs: see `state/membership/machines.rs`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Arc<str>>,
-    /// Whether the application's hooks move its data, so that `Releasing` may be its final copy: see `state/primaries/handovers.rs`.
+    /// Whether the application's hooks move its data, so that the application may make its final
+    /// copy during `Releasing`: see `state/primaries/handovers.rs`.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub moves_data: bool,
 }

@@ -1,8 +1,8 @@
 //! Identifiers of nodes, partitions, epochs, stages and other records.
 //!
-//! Every identifier has its own type, so that an epoch cannot be passed as a log index. Names chosen by
-//! operators ([`NodeId`]) are strings; identifiers that the state machine compares often are integers.
-//! [`crate::state`] assigns most of them.
+//! Every identifier has its own type, so that an epoch cannot be passed as a log index. Names
+//! chosen by operators ([`NodeId`]) are strings; identifiers that the state machine compares often
+//! are integers. [`crate::state`] assigns most of them.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -135,23 +135,25 @@ integer_id! {
 integer_id! {
     /// The version of the published topology. Each change of the topology raises it by one.
     ///
-    /// Each partition has the epoch of its own last ownership change. The HTTP API uses the epoch of the
-    /// cluster as ETag.
+    /// Each partition has the epoch of its own last ownership change. The HTTP API uses the epoch
+    /// of the cluster as ETag.
     Epoch(u64)
 }
 
 integer_id! {
-    /// The identity of one stage of a partition: the log index of the command that opened the stage.
+    /// The identity of one stage of a partition: the log index of the command that opened the
+    /// stage.
     ///
-    /// Messages about a stage carry this id, so that a late message about an earlier stage is rejected.
+    /// Messages about a stage carry this id, so that a late message about an earlier stage is
+    /// rejected.
     StageId(u64)
 }
 
 integer_id! {
     /// The identity of a node within the control plane: the log index at which it joined.
     ///
-    /// It is never reused. A node whose disk was wiped joins again with its old [`NodeId`] and a new
-    /// `RaftId`. The node that bootstrapped the cluster has [`RaftId::BOOTSTRAP`].
+    /// It is never reused. A node whose disk was wiped joins again with its old [`NodeId`] and a
+    /// new `RaftId`. The node that bootstrapped the cluster has [`RaftId::BOOTSTRAP`].
     RaftId(u64)
 }
 
@@ -171,8 +173,8 @@ integer_id! {
 }
 
 impl RaftId {
-    /// The node that bootstrapped the cluster. No joining node can get this id, because the bootstrap takes the
-    /// first log entries.
+    /// The node that bootstrapped the cluster. No joining node can get this id, because the
+    /// bootstrap takes the first log entries.
     pub const BOOTSTRAP: Self = Self(1);
 }
 
@@ -201,11 +203,11 @@ impl Epoch {
     }
 }
 
-/// The identity of one process of a node: the number of process starts on the data directory, and a random
-/// number.
+/// The identity of one process of a node: the number of process starts on the data directory, and a
+/// random number.
 ///
-/// Incarnations are ordered by count, then by random number. So two processes on copies of one directory
-/// are different, and all members agree which of them is the later one.
+/// Incarnations are ordered by count, then by random number. So two processes on copies of one
+/// directory are different, and all members agree which of them is the later one.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -217,9 +219,9 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// Maximum number of starts by which an incarnation may be ahead of the last known one. With one start
-    /// per second a node reaches it after 136 years, so a larger count comes from a forged or damaged
-    /// message. Accepting it would lock the real process out forever.
+    /// Maximum number of starts by which an incarnation may be ahead of the last known one. With
+    /// one start per second a node reaches it after 136 years, so a larger count comes from a
+    /// forged or damaged message. Accepting it would lock the real process out forever.
     pub const AHEAD_MAX: u64 = 1 << 32;
 
     /// Returns the incarnation of the first process on a data directory.
@@ -237,14 +239,14 @@ impl Incarnation {
         }
     }
 
-    /// Tells whether the count is more than [`Self::AHEAD_MAX`] beyond that of `known`.
+    /// Returns whether the count exceeds the count of `known` by more than [`Self::AHEAD_MAX`].
     #[must_use]
     pub const fn is_too_far_after(self, known: Self) -> bool {
         self.count.saturating_sub(known.count) > Self::AHEAD_MAX
     }
 
-    /// Tells whether a message of this process is valid when `known` is the last known process: it must be
-    /// the same process or a later one, and not too far ahead.
+    /// Tells whether a message of this process is valid when `known` is the last known process: it
+    /// must be the same process or a later one, and not too far ahead.
     #[must_use]
     pub fn may_follow(self, known: Self) -> bool {
         self >= known && !self.is_too_far_after(known)
@@ -332,13 +334,14 @@ minted_id! {
 }
 
 minted_id! {
-    /// The identity of a data directory, generated when it is created. A wiped disk gets a new identity.
+    /// The identity of a data directory, generated when it is created. A wiped disk gets a new
+    /// identity.
     DiskId of 16
 }
 
 minted_id! {
-    /// The identity of an application's store, generated when a node first uses the store. A store that was
-    /// emptied gets a new identity.
+    /// The identity of an application's store, generated when a node first uses the store. A store
+    /// that was emptied gets a new identity.
     StoreId of 16
 }
 

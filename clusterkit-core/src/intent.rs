@@ -1,6 +1,7 @@
 //! [`Intent`]: what an operator plans to do with a node, declared so that the cluster can prepare.
 //!
-//! `state/membership/intents.rs` applies an intent; [`crate::coordinator`] decides what the leader does about it.
+//! `state/membership/intents.rs` applies an intent; [`crate::coordinator`] decides what the leader
+//! does about it.
 
 use core::fmt;
 use core::time::Duration;
@@ -20,10 +21,11 @@ pub const RESTART_TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Intent {
-    /// The node is primary of no partition until the operator withdraws the intent. It keeps its replicas.
+    /// The node is primary of no partition until the operator withdraws the intent. It keeps its
+    /// replicas.
     Handover,
-    /// The node's process will restart. Until it does, or until the TTL expires, the node is primary of no
-    /// partition and its replicas are not replaced.
+    /// The node's process will restart. Until it does, or until the TTL expires, the node is
+    /// primary of no partition and its replicas are not replaced.
     Restart {
         /// Duration in milliseconds: 1 second to 24 hours.
         ttl_ms: u64,

@@ -1,13 +1,14 @@
 //! Feature levels: which commands a build understands.
 //!
 //! Every node announces the level of its build. The level of the cluster is the lowest of them
-//! ([`ClusterState::feature_level`](crate::state::ClusterState::feature_level)). A command that a build
-//! of a lower level would reject or apply differently is not appended to the Raft log before the cluster has
-//! reached its level. So all nodes compute the same state. An upgrade can be rolled back until the last node
-//! has announced the new level.
+//! ([`ClusterState::feature_level`](crate::state::ClusterState::feature_level)). A command that a
+//! build of a lower level would reject or apply differently is not appended to the Raft log before
+//! the cluster has reached its level. So all nodes compute the same state. An upgrade can be rolled
+//! back until the last node has announced the new level.
 //!
-//! A node serves only at or above [`FLOOR`], so code may assume every feature up to that level. Only the rules that
-//! replay old logs know the lower ones, in `state/replay.rs`. [`crate::member::floor`] brings an older cluster up.
+//! A node serves only at or above [`FLOOR`], so code may assume every feature up to that level.
+//! Only the rules that replay old logs, in `state/replay.rs`, handle the lower levels.
+//! [`crate::member::floor`] raises an older cluster to the floor.
 
 /// Every level with the features it added, the newest last.
 pub const LEVELS: &[(u32, &str)] = &[

@@ -1,7 +1,7 @@
 //! The sans-IO core of ClusterKit: membership, failure detection, partition placement and leases.
 //!
-//! **This crate is internal, and any release may change it.** Its API is the modules [`hash`], [`placement`] and [`id`],
-//! and the items that `clusterkit` and `clusterkit-client` re-export.
+//! **This crate is internal, and any release may change it.** Its API is the modules [`hash`],
+//! [`placement`] and [`id`], and the items that `clusterkit` and `clusterkit-client` re-export.
 //!
 //! This example forms a cluster by applying its first command, without a network or a clock:
 //!
@@ -27,29 +27,34 @@
 //! ```
 //!
 //! # How it works
-//! The cluster's metadata is a replicated state machine. A node proposes a [`Command`](command::Command), Raft commits
-//! it, and every node applies it to its [`ClusterState`](state::ClusterState). Applying a command is deterministic and
-//! emits [events](event). Lookups read a [`Topology`](topology::Topology), an immutable snapshot of that state,
-//! versioned by an epoch.
+//! The cluster's metadata is a replicated state machine. A node proposes a
+//! [`Command`](command::Command), Raft commits it, and every node applies it to its
+//! [`ClusterState`](state::ClusterState). Applying a command is deterministic and emits
+//! [events](event). Lookups read a [`Topology`](topology::Topology), an immutable snapshot of that
+//! state, versioned by an epoch.
 //!
-//! - **Partitioning.** A key [hashes](hash) to one of a fixed number of [partitions](partition). Each has a primary
-//!   and an in-sync replica set (ISR). Only an in-sync replica can be the primary.
-//! - **Failure detection.** Nodes send heartbeats to the Raft leader and probe each other. The leader's [`detector`]
-//!   decides which nodes are down.
-//! - **Failover and rebalancing.** The leader's [`coordinator`] turns state, heartbeats and time into commands. A
-//!   [`placement`] strategy computes where the replicas belong.
-//! - **Balancing.** If the operator chooses it, the leader moves primaries and replicas by their measured [`load`].
-//! - **Leases and fencing.** A process gets ownership tokens only while it holds a [`lease`] from the leader, so no two
-//!   processes own a partition at the same time.
-//! - **Membership.** [`member`] is the protocol state machine of one process, from bootstrap or join to graceful
-//!   shutdown. The embedded node and the simulator drive the same code.
-//! - **Authentication.** [`security`] maps a peer's key to a principal: a member, a joining node or a client.
+//! - **Partitioning.** A key [hashes](hash) to one of a fixed number of [partitions](partition).
+//!   Each has a primary and an in-sync replica set (ISR). Only an in-sync replica can be the
+//!   primary.
+//! - **Failure detection.** Nodes send heartbeats to the Raft leader and probe each other. The
+//!   leader's [`detector`] decides which nodes are down.
+//! - **Failover and rebalancing.** The leader's [`coordinator`] turns state, heartbeats and time
+//!   into commands. A [`placement`] strategy computes where the replicas belong.
+//! - **Balancing.** If the operator chooses it, the leader moves primaries and replicas by their
+//!   measured [`load`].
+//! - **Leases and fencing.** A process gets ownership tokens only while it holds a [`lease`] from
+//!   the leader, so no two processes own a partition at the same time.
+//! - **Membership.** [`member`] is the protocol state machine of one process, from bootstrap or
+//!   join to graceful shutdown. The embedded node and the simulator drive the same code.
+//! - **Authentication.** [`security`] maps a peer's key to a principal: a member, a joining node or
+//!   a client.
 //!
 //! # What it does not do
-//! The crate is `no_std` and uses no clock, thread, socket, float or randomly ordered map: time is an argument, and
-//! decisions are return values. Raft is in `clusterkit-raft`, behind [`ControlPlane`](control::ControlPlane). HTTP is
-//! in `clusterkit-http`, and the embedded node, which applications use, in `clusterkit`. The application stores and
-//! replicates its own data, or uses `clusterkit-replica`.
+//! The crate is `no_std` and uses no clock, thread, socket, float or randomly ordered map: time is
+//! an argument, and decisions are return values. Raft is in `clusterkit-raft`, behind
+//! [`ControlPlane`](control::ControlPlane). HTTP is in `clusterkit-http`, and the embedded node,
+//! which applications use, in `clusterkit`. The application stores and replicates its own data, or
+//! uses `clusterkit-replica`.
 //!
 //! The manual, which these pages cite, is in the repository.
 //!

@@ -1,4 +1,5 @@
-//! The limits of a cluster, and [`ConfigError`] for a value that exceeds one. `config.rs` checks the settings against them.
+//! The limits of a cluster, and [`ConfigError`] for a value that exceeds one. `config.rs` checks
+//! the settings against them.
 
 use alloc::string::{String, ToString};
 use core::fmt;

@@ -1,10 +1,13 @@
-//! Conflict resolution for applications that accept writes on several replicas (multi-primary replication).
+//! Conflict resolution for applications that accept writes on several replicas (multi-primary
+//! replication).
 //!
-//! [`Merged`] is a state-based CRDT: a map of which every node has a replica. Replicas that have seen the same writes
-//! converge, regardless of reordering and duplicates. A merge function resolves two versions of a key:
+//! [`Merged`] is a state-based CRDT: a map of which every node has a replica. Replicas that have
+//! seen the same writes converge, regardless of reordering and duplicates. A merge function
+//! resolves two versions of a key:
 //!
 //! - [`last_write`]: last write wins (LWW), by a hybrid logical clock ([`HybridClock`]);
-//! - [`highest_version`]: the higher version number wins. The writer chooses it, for example one more than it has read;
+//! - [`highest_version`]: the higher version number wins. The writer chooses it, for example one
+//!   more than it has read;
 //! - a function of the application, which may also combine both values.
 //!
 //! Replication with a total order of writes needs none of this: see the crate `clusterkit-replica`.
@@ -55,8 +58,8 @@ pub struct Timestamp {
     pub writer: u64,
 }
 
-/// A hybrid logical clock: it gives every write a later [`Timestamp`] than all writes that the writer has seen, even if the
-/// writers' wall clocks are skewed.
+/// A hybrid logical clock: it gives every write a later [`Timestamp`] than all writes that the
+/// writer has seen, even if the writers' wall clocks are skewed.
 #[doc(alias = "HLC")]
 #[derive(Clone, Debug)]
 pub struct HybridClock {
@@ -64,8 +67,8 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// Returns the clock of the writer with this id, which no other writer may use at the same time. A member can use
-    /// its Raft id.
+    /// Returns the clock of the writer with this id, which no other writer may use at the same
+    /// time. A member can use its Raft id.
     #[must_use]
     pub const fn new(writer: u64) -> Self {
         let last = Timestamp {
@@ -105,8 +108,9 @@ impl HybridClock {
         }
     }
 
-    /// Advances the clock to the timestamp of another writer. Returns false, and ignores it, if it is more than a
-    /// minute ahead of `wall`: that writer's clock is wrong, and its write would win against all others for that long.
+    /// Advances the clock to the timestamp of another writer. Returns false, and ignores it, if it
+    /// is more than a minute ahead of `wall`: that writer's clock is wrong, and its write would win
+    /// against all others for that long.
     #[must_use]
     pub fn observe(&mut self, stamp: Timestamp, wall: UnixMillis) -> bool {
         let ahead_max = u64::try_from(AHEAD_MAX.as_millis()).unwrap_or(u64::MAX);
@@ -160,8 +164,8 @@ pub fn highest_version<V>(one: Version<V>, other: Version<V>) -> Version<V> {
     }
 }
 
-/// Merges two versions of a key. It must be commutative, associative and idempotent, so that neither the order of
-/// merges nor a repeated merge changes the result.
+/// Merges two versions of a key. It must be commutative, associative and idempotent, so that
+/// neither the order of merges nor a repeated merge changes the result.
 pub type Resolve<V> = fn(Version<V>, Version<V>) -> Version<V>;
 
 /// A map whose replicas converge when they are merged.
@@ -220,8 +224,8 @@ impl<K: Ord, V> Merged<K, V> {
         self.versions.iter()
     }
 
-    /// Purges the tombstones older than `at`. Call it only when every replica has merged these deletions: otherwise an
-    /// older write would resurrect the key.
+    /// Purges the tombstones older than `at`. Call it only when every replica has merged these
+    /// deletions: otherwise an older write would resurrect the key.
     pub fn forget_deleted(&mut self, at: UnixMillis) {
         self.versions
             .retain(|_, version| version.value.is_some() || version.stamp.at >= at);

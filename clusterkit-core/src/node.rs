@@ -166,7 +166,8 @@ impl NodeStatus {
         matches!(self, Self::Joining | Self::Active | Self::Draining)
     }
 
-    /// Returns whether the node is active or draining. A joining node may not know yet that it is a member.
+    /// Returns whether the node is active or draining. A joining node may not know yet that it is a
+    /// member.
     #[must_use]
     pub const fn takes_part(self) -> bool {
         matches!(self, Self::Active | Self::Draining)
@@ -193,13 +194,15 @@ pub enum Drain {
 pub struct Node {
     /// The identity of the node within the control plane; never reused.
     pub raft_id: RaftId,
-    /// What the node announced at its last start. An operator may have changed `zone` and `weight` since.
+    /// What the node announced at its last start. An operator may have changed `zone` and `weight`
+    /// since.
     pub spec: NodeSpec,
     /// The lifecycle status.
     pub status: NodeStatus,
     /// Whether the data of the node moves away, and whether the node then leaves.
     pub drain: Drain,
-    /// Whether the node was down for longer than the repair delay, so that its replicas are rebuilt on other nodes.
+    /// Whether the node was down for longer than the repair delay, so that its replicas are rebuilt
+    /// on other nodes.
     pub evicted: bool,
     /// When the node joined.
     pub joined_at: UnixMillis,
@@ -231,9 +234,10 @@ impl Node {
         }
     }
 
-    /// Updates the record with the spec of a starting process. Zone and weight keep their values, because an
-    /// operator may have changed them, and so does the token. A new process cancels an unfinished leave of an
-    /// earlier process: a node that is restarted is meant to stay.
+    /// Updates the record with the spec of a starting process. The zone and the weight keep their
+    /// values, because an operator may have changed them. The token is kept too. A new process
+    /// cancels an unfinished leave of an earlier process: a node that is restarted is meant to
+    /// stay.
     pub(crate) fn announce(&mut self, spec: NodeSpec) {
         if spec.incarnation > self.incarnation && self.drain == Drain::Leave {
             self.drain = Drain::No;
@@ -246,14 +250,14 @@ impl Node {
         };
     }
 
-    /// Tells the same as [`Self::takes_data`], but ignores a drain.
+    /// Returns the same as [`Self::takes_data`], but ignores a drain.
     pub(crate) fn would_take_data(&self) -> bool {
         let expected_back = self.status == NodeStatus::Down && !self.evicted;
         self.weight > 0 && (self.status.takes_part() || expected_back)
     }
 
-    /// Returns the address of the application's service `name` on this node, `host:port`. It is reachable from
-    /// everywhere that the node's own address is.
+    /// Returns the address of the application's service `name` on this node, `host:port`. It is
+    /// reachable from wherever the node's own address is reachable.
     #[must_use]
     pub fn service(&self, name: &str) -> Option<&str> {
         self.services.get(name).map(String::as_str)

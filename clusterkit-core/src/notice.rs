@@ -1,7 +1,8 @@
-//! `Notice`: what a node reports about something that waits, keeps failing or is set up wrongly.
+//! `Notice`: a node's report that something is waiting, keeps failing or is misconfigured.
 //!
-//! A node commits its notices with its `ApplicationReport`, and `status/reports.rs` makes them findings on every node. They
-//! end with their cause or with their process. A danger to the data is an `Alarm` instead.
+//! A node commits its notices with its `ApplicationReport`, and `status/reports.rs` turns them into
+//! findings on every node. A notice ends when its cause or its process ends. A danger to the data
+//! is an `Alarm` instead.
 
 use alloc::string::ToString;
 use alloc::sync::Arc;
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::model::codes::CODES;
 use crate::time::UnixMillis;
 
-/// An application's error can have any length, and goes into the log.
+/// The length to which an error is truncated. An application's error can have any length, and goes
+/// into the Raft log.
 const ERROR_MAX_BYTES: usize = 300;
 
 /// What a notice means for the cluster. Later values are worse.
@@ -34,16 +36,16 @@ pub enum Impact {
 pub struct Notice {
     /// The code of its finding. It is text, so that a new kind needs no feature level.
     pub kind: Arc<str>,
-    /// What it means for the cluster.
+    /// What the notice means for the cluster.
     #[serde(rename = "severity")]
     pub impact: Impact,
     /// What waits or fails, and for whom.
     pub text: Arc<str>,
-    /// `None` for a setting.
+    /// When the wait or the failure began. `None` for a notice about a setting.
     pub since: Option<UnixMillis>,
     /// The text of the last error.
     pub last_error: Option<Arc<str>>,
-    /// What ends it, unless the text says so.
+    /// What ends the condition, unless `text` already says so.
     pub next: Option<Arc<str>>,
 }
 
@@ -62,7 +64,7 @@ impl Notice {
         }
     }
 
-    /// Sets what it means for the cluster.
+    /// Sets what the notice means for the cluster.
     #[must_use]
     pub const fn with_impact(mut self, impact: Impact) -> Self {
         self.impact = impact;

@@ -1,7 +1,7 @@
 //! The replicated record of one partition: its members, the nodes that copy it, and its stage.
 //!
-//! [`crate::state`] applies the commands that change the stage. This file has the record, its queries and
-//! its invariants.
+//! [`crate::state`] applies the commands that change the stage. This file has the record, its
+//! queries and its invariants.
 
 use alloc::vec::Vec;
 
@@ -17,14 +17,15 @@ use crate::time::UnixMillis;
 pub struct OutOfSync {
     /// The member.
     pub node: RaftId,
-    /// The epoch of the partition during which the member fell behind: it has every write of earlier epochs
-    /// and may lack later ones. 0 if its store was lost or restored from an old backup: any write may be
-    /// missing.
+    /// The epoch of the partition during which the member fell behind: it has every write of
+    /// earlier epochs and may lack later ones. 0 if its store was lost or restored from an old
+    /// backup: any write may be missing.
     pub since: Epoch,
-    /// Whether the member may have writes that the cluster does not have. It must then copy the whole
-    /// partition.
+    /// Whether the member may have writes that the cluster does not have. It must then copy the
+    /// whole partition.
     pub diverged: bool,
-    /// Whether the member has no data, because its store was lost or the application reported the replica as lost.
+    /// Whether the member has no data, because its store was lost or the application reported the
+    /// replica as lost.
     pub empty: bool,
     /// The stage under which the member is catching up; `None` while it cannot catch up.
     pub stage: Option<StageId>,
@@ -41,8 +42,8 @@ pub struct Joining {
     pub stage: StageId,
     /// Whether the node has reported that it is in sync.
     pub synced: bool,
-    /// The preferred source, if one was chosen. If its replica is not in sync, the node uses another source:
-    /// see [`Partition::sources`].
+    /// The preferred source, if one was chosen. If its replica is not in sync, the node uses
+    /// another source: see [`Partition::sources`].
     pub source: Option<RaftId>,
     /// When the node was asked to copy.
     pub asked_at: UnixMillis,
@@ -55,10 +56,11 @@ pub struct Migration {
     pub id: StageId,
     /// The members after the switch, the preferred primary first.
     pub target: Vec<RaftId>,
-    /// The nodes that copy the partition. Invariant: disjoint from the members, a subset of `target`.
+    /// The nodes that copy the partition. Invariant: disjoint from the members, a subset of
+    /// `target`.
     pub joining: Vec<Joining>,
-    /// Nodes whose transfer was cancelled and which have not confirmed the release yet. Invariant: disjoint from
-    /// the members and from `target`.
+    /// Nodes whose transfer was cancelled and which have not confirmed the release yet. Invariant:
+    /// disjoint from the members and from `target`.
     pub leaving: Vec<RaftId>,
     /// The reason for the move.
     pub reason: ChangeReason,
@@ -88,7 +90,8 @@ pub enum Stage {
     Stable,
     /// Joining nodes copy the partition; the current members serve it.
     Syncing(Migration),
-    /// The move has switched or was cancelled. Nodes that are not members may delete their replicas.
+    /// The move has switched or was cancelled. Nodes that are not members may delete their
+    /// replicas.
     Cleanup {
         /// The identity of the stage.
         id: StageId,
@@ -102,13 +105,13 @@ pub enum Stage {
 /// The replicated record of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partition {
-    /// The node that serves writes. Invariant: live, in sync, not in `replicas`. `None` while no in-sync
-    /// member is live, and before the first placement.
+    /// The node that serves writes. Invariant: live, in sync, not in `replicas`. `None` while no
+    /// in-sync member is live, and before the first placement.
     pub primary: Option<RaftId>,
     /// The other members in order of preference. Invariant: distinct.
     pub replicas: Vec<RaftId>,
-    /// Members that are not in sync, in the order in which they fell behind. Invariant: distinct members, and not all
-    /// members.
+    /// Members that are not in sync, in the order in which they fell behind. Invariant: distinct
+    /// members, and not all members.
     pub behind: Vec<OutOfSync>,
     /// The stage of the partition.
     pub stage: Stage,
@@ -128,8 +131,9 @@ row!(Partition {
 });
 
 impl Partition {
-    /// Tells whether the topology changes when the move of this partition has `ended`. It may not if the joining nodes have
-    /// become members already, as stand-ins for lost ones.
+    /// Returns whether the topology changes when the move of this partition ends and leaves the
+    /// record `ended`. The topology may stay the same if the joining nodes have already become
+    /// members, as replacements for lost members.
     pub(crate) fn differs_in_topology(&self, ended: &Self) -> bool {
         self.epoch != ended.epoch
             || !self.joining().is_empty()
@@ -154,7 +158,8 @@ impl Partition {
             .chain(self.replicas.iter().copied())
     }
 
-    /// Returns the in-sync replica set (ISR): the members that hold every acknowledged write, best source first.
+    /// Returns the in-sync replica set (ISR): the members that hold every acknowledged write, best
+    /// source first.
     #[doc(alias = "isr")]
     pub fn in_sync(&self) -> impl Iterator<Item = RaftId> + '_ {
         self.members().filter(|&node| !self.is_behind(node))
@@ -172,7 +177,8 @@ impl Partition {
         self.behind.iter().any(|behind| behind.node == node)
     }
 
-    /// Returns whether the replica on `node` was lost, or comes from an old backup, and has not caught up since.
+    /// Returns whether the replica on `node` was lost, or comes from an old backup, and has not
+    /// caught up since.
     #[must_use]
     pub fn has_lost_data(&self, node: RaftId) -> bool {
         self.behind
@@ -195,8 +201,8 @@ impl Partition {
         }
     }
 
-    /// Returns the nodes that have not confirmed the release of their replica: former members, and nodes whose
-    /// transfer was cancelled.
+    /// Returns the nodes that have not confirmed the release of their replica: former members, and
+    /// nodes whose transfer was cancelled.
     #[must_use]
     pub fn leaving(&self) -> &[RaftId] {
         match &self.stage {
@@ -206,7 +212,8 @@ impl Partition {
         }
     }
 
-    /// Returns the nodes that have a replica: the members, and the nodes that have not confirmed their release.
+    /// Returns the nodes that have a replica: the members, and the nodes that have not confirmed
+    /// their release.
     pub(crate) fn holders(&self) -> impl Iterator<Item = RaftId> + '_ {
         self.members().chain(self.leaving().iter().copied())
     }
@@ -217,8 +224,8 @@ impl Partition {
         self.holders().chain(joining)
     }
 
-    /// Returns the sources from which `node` can copy, the best first: its preferred source, then the other
-    /// in-sync members in their order.
+    /// Returns the sources from which `node` can copy, the best first: its preferred source, then
+    /// the other in-sync members in their order.
     #[must_use]
     pub fn sources(&self, node: RaftId) -> Vec<RaftId> {
         let joining = self.joining().iter().find(|joining| joining.node == node);
@@ -240,7 +247,8 @@ impl Partition {
             || self.leaving().contains(&node)
     }
 
-    /// Tells whether `node` is asked under `stage` to copy the partition, as a joining node or to catch up.
+    /// Tells whether `node` is asked under `stage` to copy the partition, as a joining node or to
+    /// catch up.
     #[must_use]
     pub fn is_syncing(&self, node: RaftId, stage: StageId) -> bool {
         let joins = |joining: &Joining| joining.node == node && joining.stage == stage;
@@ -274,8 +282,8 @@ impl Partition {
         open == Some(stage) && self.leaving().contains(&node)
     }
 
-    /// Tells whether the partition has no members: before the first placement, or after all members were
-    /// removed. There is then no data to copy.
+    /// Tells whether the partition has no members: before the first placement, or after all members
+    /// were removed. There is then no data to copy.
     #[must_use]
     pub fn is_unplaced(&self) -> bool {
         self.primary.is_none() && self.replicas.is_empty()
@@ -283,7 +291,8 @@ impl Partition {
 
     /// Returns the first broken invariant of this record, or `None` if all hold.
     ///
-    /// [`crate::state::ClusterState::check_invariants`] checks that the named nodes exist and are live.
+    /// [`crate::state::ClusterState::check_invariants`] checks that the named nodes exist and are
+    /// live.
     #[must_use]
     pub fn broken_invariant(&self) -> Option<&'static str> {
         let is_replica = |primary| self.replicas.contains(&primary);

@@ -1,7 +1,7 @@
 //! Kinds of [`Work`] that an operator can pause, and the record of a [`Pause`].
 //!
-//! Pauses are part of the replicated state. `state/placing/pauses.rs` decides which moves they prevent.
-//! Failovers, first placements and moves that have started always continue.
+//! Pauses are part of the replicated state. `state/placing/pauses.rs` decides which moves they
+//! prevent. Failovers, first placements and moves that have started always continue.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -25,17 +25,18 @@ pub const PAUSE_REASON_MAX_BYTES: usize = 256;
     reason = "a switch for each, documented as a closed set"
 )]
 pub enum Work {
-    /// Creating missing replicas: those of a lost node, or more after the replication factor was raised.
+    /// Creating missing replicas: those of a lost node, or more after the replication factor was
+    /// raised.
     ///
-    /// While repair is paused, no missing replica is created, however long a node stays down. Failovers
-    /// continue.
+    /// While repair is paused, no missing replica is created, however long a node stays down.
+    /// Failovers continue.
     Repair,
     /// Moving data away from nodes that are being drained or that leave.
     ///
     /// While drain is paused, a new drain is recorded but the node keeps its replicas.
     Drain,
-    /// All other moves: filling nodes that have joined, changed weights and zones, surplus replicas, and
-    /// the distribution of primaries.
+    /// All other moves: filling nodes that have joined, changed weights and zones, surplus
+    /// replicas, and the distribution of primaries.
     Balance,
 }
 

@@ -1,8 +1,9 @@
 //! Planted bugs: deliberate faults that prove that the checkers can fail.
 //!
-//! Each bug is a [`planted!`](crate::planted!) statement beside the rule that it breaks. Skip these statements when you
-//! read the code: what remains is the whole rule. They are compiled only into unit tests and, with
-//! `--cfg clusterkit_planted`, into the simulator. No Cargo feature compiles them.
+//! Each bug is a [`planted!`](crate::planted!) statement beside the rule that it breaks. Skip these
+//! statements when you read the code: what remains is the whole rule. They are compiled only into
+//! unit tests and, with `--cfg clusterkit_planted`, into the simulator. No Cargo feature compiles
+//! them.
 
 /// Breaks a rule while the named [`Bug`] is planted, optionally under a further condition.
 ///
@@ -51,7 +52,8 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// The bugs that the simulator must find. The package `sim-lab` lists how many seeds each one may take.
+    /// The bugs that the simulator must find. The package `sim-lab` lists how many seeds each one
+    /// may take.
     SIMULATED {
         /// A primary is chosen among all live replicas, in sync or not.
         PromoteOutOfSync = "promote-out-of-sync",
@@ -65,12 +67,13 @@ bugs! {
         ForgetMargin = "forget-margin",
         /// A leader grants leases without proof that it still leads.
         GrantOnDeposedLeader = "grant-on-deposed-leader",
-        /// An ownership token is issued before every process with a live lease has applied the change of the
-        /// primary.
+        /// An ownership token is issued before every process with a live lease has applied the
+        /// change of the primary.
         IgnoreFence = "ignore-fence",
         /// A process says that it has released a partition while its work on it still runs.
         ReleaseBeforeWorkEnds = "release-before-work-ends",
-        /// A process whose work runs under a lost ownership forgets the owners between two states.
+        /// A process whose work still runs under a lost ownership ignores that other nodes may have
+        /// been the owner between two states that it applied.
         ReleaseByPresentEpoch = "release-by-present-epoch",
         /// A new leader does not continue the plan of an earlier leader.
         ForgetPlan = "forget-plan",
@@ -94,8 +97,8 @@ bugs! {
         CopyWhileProtected = "copy-while-protected",
         /// Protected mode allows one down node more than the limit.
         MaxDownOffByOne = "max-down-off-by-one",
-        /// A change of the topology without an event does not raise the epoch, so watchers do not see
-        /// it.
+        /// A change of the topology without an event does not raise the epoch, so watchers do not
+        /// see it.
         EpochStandsStill = "epoch-stands-still",
         /// Moves start although their work is paused.
         IgnorePause = "ignore-pause",
@@ -105,19 +108,22 @@ bugs! {
         RejoinIsCurrent = "rejoin-is-current",
         /// A failover does not raise the partition's epoch.
         FailoverKeepsEpoch = "failover-keeps-epoch",
-        /// A node is marked down although its heartbeat arrived within its lease.
+        /// A node is marked down although its last heartbeat arrived less than a lease ago.
         MarkDownTheHeard = "mark-down-the-heard",
-        /// A node whose heartbeats do not reach the leader is marked down although other members reach it.
+        /// A node whose heartbeats do not reach the leader is marked down although other members
+        /// reach it.
         MarkDownDespiteSighting = "mark-down-despite-sighting",
         /// A leader counts missed heartbeats while no quorum confirms its leadership.
         CountUnconfirmedSilence = "count-unconfirmed-silence",
         /// A decision of a deposed leader is committed by the next leader.
         DecisionOutlivesTerm = "decision-outlives-term",
-        /// The silence of a process counts against its successor, which has just announced itself.
+        /// The missed heartbeats of a process count against the next process of its node, which has
+        /// just announced itself.
         AnnouncedIsSilent = "announced-is-silent",
         /// A process on a copy of a data directory runs as the original node.
         RunCopies = "run-copies",
-        /// The lock of a copied data directory is accepted as proof that the process on the original is dead.
+        /// The lock of a copied data directory is accepted as proof that the process on the
+        /// original is dead.
         ProofFromCopy = "proof-from-copy",
         /// A lock that another kernel has granted is accepted as proof that a process is dead.
         ProofFromOtherBoot = "proof-from-other-boot",
@@ -141,11 +147,12 @@ bugs! {
         ApplyUncommitted = "apply-uncommitted",
         /// A linearizable read returns the locally applied state, which may be old.
         StaleRead = "stale-read",
-        /// A node that finds no cluster bootstraps one, although another node should or too few nodes agree.
+        /// A node that finds no cluster bootstraps one, although another node should or too few
+        /// nodes agree.
         TwoBootstraps = "two-bootstraps",
         /// A leader counts one unreachable voter as having the log: its quorum is one too small.
         QuorumOffByOne = "quorum-off-by-one",
-        /// A heartbeat that must open its connection gets the time of one round trip.
+        /// A heartbeat that must first open its connection gets a timeout for only one round trip.
         NoTimeToConnect = "no-time-to-connect",
         /// The entity tag of the topology never changes.
         EtagNeverChanges = "etag-never-changes",
@@ -157,13 +164,15 @@ bugs! {
         RefuseNewerMember = "refuse-newer-member",
         /// A node with an empty directory replaces the members that have the data.
         ReplaceLastHolder = "replace-last-holder",
-        /// After `ack=quorum` has ended, empty nodes replace the majority that was alone in having a write.
+        /// After `ack=quorum` is turned off, empty nodes replace the majority of replicas that
+        /// alone had a write.
         ForgetQuorumWrites = "forget-quorum-writes",
         /// A node uses a copy of etcd that has another cluster id.
         IgnoreEtcdId = "ignore-etcd-id",
-        /// A node stamps and expires by its own wall clock, whatever the others say.
+        /// A node uses its own wall clock for timestamps and expiry, whatever the clocks of the
+        /// other nodes say.
         TrustOwnClock = "trust-own-clock",
-        /// A node takes another history with the same log indexes for its own.
+        /// A node mistakes a forked history with the same log indexes for its own.
         IgnoreFork = "ignore-fork",
         /// A replica skips an entry that its build cannot read.
         SkipUnreadableEntry = "skip-unreadable-entry",
@@ -171,31 +180,35 @@ bugs! {
         HaltBlocksCopy = "halt-blocks-copy",
         /// A guarded write fails when a move changes only the followers of its partition.
         MoveFailsGuard = "move-fails-guard",
-        /// A node that leaves for its stop does not wait until its data has moved.
+        /// A node that leaves the cluster because it is about to be stopped does not wait until its
+        /// data has moved.
         StopWhileLeaving = "stop-while-leaving",
         /// A node that was killed just after it had left cannot start again.
         LeaverCannotReturn = "leaver-cannot-return",
-        /// An old build applies an entry in which it takes a new variant for its fallback.
+        /// An old build applies an entry although it decodes a new variant in the entry as its
+        /// fallback variant.
         MisreadValue = "misread-value",
-        /// A follower that differs from its primary is taken for equal.
+        /// A follower whose state differs from its primary's is treated as equal.
         VerdictIsAlwaysEqual = "verdict-is-always-equal",
-        /// A differing answer is taken for a differing state.
+        /// A differing result of an operation is treated as proof that the states differ.
         TriggerIsVerdict = "trigger-is-verdict",
         /// An operation that panics or rejects keeps its changes.
         FailureKeepsChanges = "failure-keeps-changes",
-        /// A partition whose replicas have all halted gives its data to no new node.
+        /// A partition whose replicas have all halted does not copy its data to any new node.
         HaltedKeepsData = "halted-keeps-data",
-        /// Ephemeral nodes that are all deleted do not wait for their successors.
+        /// When all ephemeral nodes are deleted at once, they do not wait for their successors.
         LastCopyStops = "last-copy-stops",
-        /// A replica takes the lost end of its WAL for never written.
+        /// A replica treats the lost tail of its WAL as if it had never been written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
-        /// A leader hands over to a node that it has not heard in its term.
+        /// A leader transfers its leadership to a node from which it has had no heartbeat in its
+        /// term.
         SuccessorIsUnheard = "successor-is-unheard",
         /// A partition waits for its last in-sync replica, although an eligible one is up.
         EligibleStaysBehind = "eligible-stays-behind",
-        /// After a crash, a primary waits for another replica without a limit.
+        /// After a crash, a primary waits indefinitely for another replica.
         AwaitReplicaForever = "await-replica-forever",
-        /// After a crash, a primary gives another replica up, although no node has chosen that.
+        /// After a crash, a primary stops waiting for another replica, although no node is
+        /// configured to allow that.
         GivesUpReplicaUnasked = "gives-up-replica-unasked",
         /// A node without seeds bootstraps before its cluster can greet it.
         BootstrapsUnheard = "bootstraps-unheard",
@@ -205,13 +218,14 @@ bugs! {
         DownNodeIsNotSighted = "down-node-is-not-sighted",
         /// `may_stop` counts a replica on a full disk.
         StopCountsFullDisks = "stop-counts-full-disks",
-        /// "May fail" counts a replica on a full disk.
+        /// The "may fail" count of the status includes a replica on a full disk.
         MayFailCountsFullDisks = "may-fail-counts-full-disks",
         /// `ClusterKit::health` ignores the findings.
         HealthIgnoresFindings = "health-ignores-findings",
         /// A node forwards requests over a link that is known to be broken.
         ForwardWithoutRelay = "forward-without-relay",
-        /// The same, and the status ignores the requests that fail.
+        /// A node forwards requests over a link that is known to be broken, and the status ignores
+        /// the requests that fail.
         StatusIgnoresRequests = "status-ignores-requests",
         /// The notice about a broken link outlasts its repair.
         NoticeStays = "notice-stays",
@@ -219,9 +233,10 @@ bugs! {
         EvictBelowMinimum = "evict-below-minimum",
         /// All zones are equally good for a primary.
         IgnorePrimaryZones = "ignore-primary-zones",
-        /// A primary continues without an alarm although the holders of a quorum write have lost their data.
+        /// A primary continues without an alarm although the holders of a quorum write have lost
+        /// their data.
         QuorumLossIsSilent = "quorum-loss-is-silent",
-        /// A heartbeat gets no more time when the network turns slow.
+        /// The timeout of a heartbeat does not grow when the network turns slow.
         HeartbeatTimeoutIsFixed = "heartbeat-timeout-is-fixed",
         /// A slow node stays in the ISR.
         SlowNodeIsAwaited = "slow-node-is-awaited",
@@ -233,9 +248,9 @@ bugs! {
         SlowNodeNeverReturns = "slow-node-never-returns",
         /// A holder uses the whole lease, which a slewed clock makes too long.
         LeaseIgnoresSlew = "lease-ignores-slew",
-        /// A voter takes the lost end of its WAL for never written.
+        /// A voter treats the lost tail of its WAL as if it had never been written.
         TrustRaftWalEnd = "trust-raft-wal-end",
-        /// Holder and leader each use the lease of their own profile.
+        /// The lease holder and the leader each use the lease length of their own timing profile.
         LeaseLengthIsLocal = "lease-length-is-local",
         /// A token lets more nodes join than it should.
         ForgetTokenUses = "forget-token-uses",
@@ -243,9 +258,11 @@ bugs! {
         CertifyStrangers = "certify-strangers",
         /// The key-value primary acknowledges a write before the replicas have it.
         AckBeforeCopies = "ack-before-copies",
-        /// A paused or isolated primary still serves: its lease is checked against a time before the request.
+        /// A paused or isolated primary still serves: its lease is checked against a time before
+        /// the request.
         CheckTokenBeforeRead = "check-token-before-read",
-        /// A live replica replaces the lost last in-sync one, although a replica that is down has newer data.
+        /// A live replica replaces the lost last in-sync one, although a replica that is down has
+        /// newer data.
         PreferLiveReplica = "prefer-live-replica",
         /// The commit index advances on fewer replicas than `min_in_sync`.
         CommitBelowMinimum = "commit-below-minimum",
@@ -255,7 +272,8 @@ bugs! {
         ScanSkipsBuffer = "scan-skips-buffer",
         /// A flush of `OnDisk` leaves deleted records in the file.
         FlushDropsDeletes = "flush-drops-deletes",
-        /// A start ignores the entries before a snapshot's pages, if the WAL has a newer entry before them.
+        /// A start ignores the entries before a snapshot's pages, if the WAL has a newer entry
+        /// before them.
         LateTailIsLost = "late-tail-is-lost",
         /// A panic inside the database of `OnDisk` counts as a panic of the application's `apply`.
         StorePanicIsSkipped = "store-panic-is-skipped",
@@ -265,27 +283,32 @@ bugs! {
         DeadTaskIsIgnored = "dead-task-is-ignored",
         /// A node does not notice that its data directory was deleted.
         DirectoryIsNotChecked = "directory-is-not-checked",
-        /// A directory that was refused as a copy starts when the original is away.
+        /// A data directory that was refused as a copy can start while the original node is not
+        /// running.
         RefusalIsForgotten = "refusal-is-forgotten",
-        /// The tails of the logs ignore the memory of the node.
+        /// The sizes of the log tails ignore the memory budget of the node.
         TailsIgnoreBudget = "tails-ignore-budget",
         /// No move starts while any node is unhealthy.
         SickNodeStopsMoves = "sick-node-stops-moves",
-        /// Data on a node that is about to be ended moves at the limited rate.
+        /// Data on a node that its platform is about to terminate still moves under the rate limit.
         DeadlineIsPaced = "deadline-is-paced",
         /// A node on a full disk writes new ballast into the space that it has just freed.
         SpentBallastReturns = "spent-ballast-returns",
-        /// A compaction that spends the ballast does not wake the thread that shows this in the status.
+        /// A compaction that spends the ballast does not wake the thread that shows this in the
+        /// status.
         IdleNodeHidesBallast = "idle-node-hides-ballast",
-        /// A node is evicted before its repair delay has ended, although no other node can take its replicas.
+        /// A node is evicted before its repair delay has ended, although no other node can take its
+        /// replicas.
         EvictWithoutSpare = "evict-without-spare",
-        /// A workload of size zero lets a node stop with its data, although other members stay.
+        /// If the desired size of its workload is zero, a node stops without moving its data,
+        /// although other members stay.
         SizeZeroStops = "size-zero-stops",
         /// A repeated write is not recognised while the first one is still in flight.
         IgnoreIdsInFlight = "ignore-ids-in-flight",
         /// A typed command is forgotten once it is applied, although its client still waits for it.
         ForgetOpenCommands = "forget-open-commands",
-        /// A subscriber whose position has left the history continues at its start.
+        /// A subscriber whose position was evicted from the history continues at the start of the
+        /// history.
         FeedSkipsEvicted = "feed-skips-evicted",
         /// A timer fires as soon as it is the next one.
         TimerFiresEarly = "timer-fires-early",
@@ -295,27 +318,29 @@ bugs! {
         ObjectForgetsId = "object-forgets-id",
         /// A write to an object is acknowledged although its request id belongs to another change.
         ObjectTakesAnyRepeat = "object-takes-any-repeat",
-        /// A forward step of all clocks deletes the request ids of objects.
+        /// A forward step of all wall clocks deletes the request ids of objects.
         StepForgetsIds = "step-forgets-ids",
-        /// The alarm of an object rings before its time.
+        /// The alarm of an object fires before its time.
         AlarmRingsEarly = "alarm-rings-early",
-        /// A delivered alarm clears the one that has replaced it.
+        /// A delivered alarm clears the newer alarm that has replaced it.
         AlarmClearsNewer = "alarm-clears-newer",
         /// An alarm whose hook brings the application down gets no strike, so it is never parked.
         AlarmWithoutStrikes = "alarm-without-strikes",
         /// The next owner of a partition does not inherit the locks of its objects.
         HandoverDropsLocks = "handover-drops-locks",
-        /// The operation of a timer is appended behind entries that its state has not seen.
+        /// The operation of a timer is appended after log entries that were not yet applied to the
+        /// state that produced it.
         TimerIgnoresLog = "timer-ignores-log",
         /// The fencing token of a lock is the epoch of its partition.
         LockTokenRepeats = "lock-token-repeats",
         /// The renewal of a lock is acknowledged, but does not extend it.
         LockIgnoresRenewal = "lock-ignores-renewal",
-        /// A restore into more partitions gives each one the keys of the partition before it.
+        /// A restore into more partitions gives each partition the keys of the preceding partition.
         SplitKeepsWrongKeys = "split-keeps-wrong-keys",
-        /// The balancer hands a primary to any less busy node, even if that is the busier one afterwards.
+        /// The balancer hands a primary to any less busy node, even if that node is the busier of
+        /// the two afterwards.
         BalancerOvershoots = "balancer-overshoots",
-        /// A round of the balancer has any number of handovers.
+        /// A round of the balancer has no limit on the number of handovers.
         BalancerIgnoresBudget = "balancer-ignores-budget",
         /// A plan gives every node an equal number of primaries, although balancing is on.
         PlanUndoesBalancer = "plan-undoes-balancer",
@@ -328,17 +353,21 @@ bugs! {
     }
     /// The bugs that the protocol model in the unit tests of `clusterkit-replica` must find.
     REPLICA_MODEL {
-        /// The primary stops waiting for a replica when it reports it, not when the cluster marks it as behind.
+        /// The primary stops waiting for a replica as soon as it reports the replica, not when the
+        /// cluster marks the replica as behind.
         AckBeforeReported = "ack-before-reported",
-        /// The primary tells a replica that it is admitted, and does not wait for it until the cluster knows that.
+        /// The primary tells a replica that it is admitted, but its commits wait for that replica
+        /// only once the cluster knows of the admission.
         AdmitLate = "admit-late",
         /// A replica accepts operations from a deposed primary.
         ObeyLowerEpoch = "obey-lower-epoch",
-        /// A replica skips the log matching check: it appends after any position with the right number.
+        /// A replica skips the log matching check: it appends after any position with the right
+        /// number.
         NoLogMatching = "no-log-matching",
         /// A replica truncates what it does not know to be committed when a new primary appears.
         CutAtOwnCommit = "cut-at-own-commit",
-        /// A new primary commits operations of earlier epochs by counting replicas, before its own first one.
+        /// A new primary commits operations of earlier epochs by counting replicas, before it has
+        /// committed an operation of its own epoch.
         CommitEarlierEpochByCount = "commit-earlier-epoch-by-count",
         /// A replica acknowledges operations before they are fsynced.
         HeldBeforeFsync = "held-before-fsync",

@@ -1,15 +1,15 @@
 //! Records that are encoded as a list of their fields, without field names.
 //!
-//! Used for records of which a snapshot holds thousands, where the names would take most of the space.
-//! New fields are added at the end only. A reader ignores additional fields that it does not know, and
-//! uses the default value for a missing field.
+//! Used for records of which a snapshot holds thousands, where the names would take most of the
+//! space. New fields are added at the end only. A reader ignores additional fields that it does not
+//! know, and uses the default value for a missing field.
 
 use serde::Deserialize;
 use serde::de::{Error, SeqAccess};
 
-/// Implements `Serialize` and `Deserialize` for the struct `$name`. The macro lists all fields in the
-/// order of their encoding. Fields after `later` are absent in older records and then get their default. In
-/// human-readable formats, like JSON, the fields keep their names.
+/// Implements `Serialize` and `Deserialize` for the struct `$name`. The macro lists all fields in
+/// the order of their encoding. Fields after `later` are absent in older records and then get their
+/// default. In human-readable formats, like JSON, the fields keep their names.
 macro_rules! row {
     ($name:ident $(<$of:ident>)? { $($field:ident),+ } $(later { $($later:ident),+ })?) => {
         impl $(<$of: serde::Serialize>)? serde::Serialize for $name $(<$of>)? {

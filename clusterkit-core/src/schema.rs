@@ -1,4 +1,5 @@
-//! JSON schemas of the identifiers and timestamps, which are serialized as plain numbers and strings.
+//! JSON schemas of the identifiers and timestamps, which are serialized as plain numbers and
+//! strings.
 
 use alloc::borrow::Cow;
 use alloc::string::String;

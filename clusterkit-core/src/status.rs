@@ -1,7 +1,8 @@
-//! [`Status`]: how a cluster is, as one list of [`Finding`]s.
+//! [`Status`]: the health of a cluster, as one list of [`Finding`]s.
 //!
-//! Each rule is a function in a submodule, which returns the findings that hold. The worst finding gives the verdict and
-//! the headline. `/v1/status`, the CLI, the dashboard, the metrics and the log all read this list, so they never disagree.
+//! Each rule is a function in a submodule, which returns the findings that hold. The worst finding
+//! gives the verdict and the headline. `/v1/status`, the CLI, the dashboard, the metrics and the
+//! log all read this list, so they never disagree.
 
 mod absence;
 mod facts;
@@ -37,7 +38,8 @@ pub use finding::{Finding, Severity};
 
 type Rule = fn(&Facts<'_>) -> Vec<Finding>;
 
-/// These rules judge the partitions and the nodes. Without a quorum, they would judge an outdated state.
+/// These rules check the partitions and the nodes. They run only with a quorum, because the state
+/// would otherwise be outdated.
 const WITH_QUORUM: &[Rule] = &[
     outage::outages,
     nodes::down,
@@ -77,10 +79,10 @@ const ALWAYS: &[Rule] = &[
 pub enum Verdict {
     /// Every partition is served and fully replicated.
     Healthy,
-    /// The same, and a rebalance is in progress.
+    /// Every partition is served and fully replicated, and a rebalance is in progress.
     Moving,
-    /// Every partition is served, but requests keep failing, a failure has cost replicas or voters, a node is unhealthy
-    /// or slow, or an alarm is raised.
+    /// Every partition is served, but requests keep failing, a failure has cost replicas or voters,
+    /// a node is unhealthy or slow, or an alarm is raised.
     Degraded,
     /// Some partitions reject reads or writes, or the cluster has no quorum.
     Unavailable,
@@ -111,9 +113,10 @@ impl Verdict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// All that is wrong or worth knowing, the worst first. The next four fields and `warnings` summarise it.
+    /// Everything that is wrong or worth knowing, the worst first. The next four fields and
+    /// `warnings` summarise this list.
     pub findings: Vec<Finding>,
-    /// The verdict, which is that of the worst finding.
+    /// The verdict, which the worst finding determines.
     pub verdict: Verdict,
     /// When the problem began. `None` if there is no problem, or if the time is unknown.
     pub since: Option<UnixMillis>,
@@ -130,10 +133,11 @@ pub struct Status {
     pub short: usize,
     /// Number of partitions that no node serves.
     pub unserved: usize,
-    /// Number of partitions that reject only writes: fewer than `min_in_sync` replicas are in sync, or have disk space.
+    /// Number of partitions that reject only writes: fewer than `min_in_sync` replicas are in sync,
+    /// or have disk space.
     pub read_only: usize,
-    /// How many arbitrary nodes may fail before some partition is unavailable, or has fewer than `min_in_sync` in-sync
-    /// replicas with disk space.
+    /// How many arbitrary nodes may fail before some partition is unavailable, or has fewer than
+    /// `min_in_sync` in-sync replicas with disk space.
     pub may_fail: usize,
     /// Whether the Raft quorum limits `may_fail`. Otherwise the replicas do.
     pub is_limited_by_voters: bool,

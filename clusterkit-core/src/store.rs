@@ -1,9 +1,10 @@
-//! [`Label`]: the marker that a node writes into the application's store, to detect a lost or restored store.
+//! [`Label`]: the marker that a node writes into the application's store, to detect a lost or
+//! restored store.
 //!
-//! A node keeps its identity and its Raft log in the data directory. The application keeps its records in its own
-//! store. Either can be lost or replaced without the other. The label links them: it names the store, its data
-//! directory, and the process starts that have used the store. [`crate::state`] decides what happens if the store
-//! of a node was lost or replaced.
+//! A node keeps its identity and its Raft log in the data directory. The application keeps its
+//! records in its own store. Either can be lost or replaced without the other. The label links
+//! them: it names the store, its data directory, and the process starts that have used the store.
+//! [`crate::state`] decides what happens if the store of a node was lost or replaced.
 
 use core::fmt;
 use core::str::FromStr;
@@ -25,8 +26,8 @@ const MARK: &str = "clusterkit-store";
 pub struct StoreSpec {
     /// The identity of the store.
     pub id: StoreId,
-    /// The first process start in the last unbroken sequence of starts that used the store. Writes of
-    /// earlier processes may be missing. A volatile store has `u64::MAX`.
+    /// The first process start in the last unbroken sequence of starts that used the store. Writes
+    /// of earlier processes may be missing. A volatile store has `u64::MAX`.
     pub since: u64,
 }
 
@@ -66,9 +67,9 @@ pub struct Label {
 }
 
 impl Label {
-    /// Returns the label that process start `start` on the data directory `disk` writes into the store.
-    /// `found` is the current label. A store without a label, or with the label of another data directory,
-    /// gets a new identity.
+    /// Returns the label that process start `start` on the data directory `disk` writes into the
+    /// store. `found` is the current label. A store without a label, or with the label of another
+    /// data directory, gets a new identity.
     #[must_use]
     pub fn next(found: Option<Self>, disk: DiskId, start: u64) -> Self {
         let own = found.filter(|label| label.disk == disk);
@@ -83,7 +84,8 @@ impl Label {
         }
     }
 
-    /// Returns the label for this store after it has lost writes. The cluster treats it as an old backup.
+    /// Returns the label for this store after it has lost writes. The cluster treats it as an old
+    /// backup.
     #[must_use]
     pub const fn after_lost_writes(mut self) -> Self {
         self.since = self.until.saturating_add(1);
@@ -100,8 +102,8 @@ impl Label {
     }
 }
 
-/// Returns the identity of a store that process start `start` on `disk` is the first to use. It is unique,
-/// because the identity of the data directory is random.
+/// Returns the identity of a store that process start `start` on `disk` is the first to use. It is
+/// unique, because the identity of the data directory is random.
 fn mint(disk: DiskId, start: u64) -> StoreId {
     let mut bytes = *disk.as_bytes();
     for (byte, part) in bytes.iter_mut().zip(start.to_be_bytes()) {
@@ -155,8 +157,8 @@ pub(crate) enum Kept {
     Nothing,
 }
 
-/// Compares the store `found` by a starting process with the store `known` from the last announced process
-/// `before`. If the application does not report its store, all data is assumed to be there.
+/// Compares the store `found` by a starting process with the store `known` from the last announced
+/// process `before`. If the application does not report its store, all data is assumed to be there.
 pub(crate) fn compare(
     known: Option<StoreSpec>,
     before: Incarnation,

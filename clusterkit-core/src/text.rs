@@ -22,8 +22,9 @@ pub fn clean(text: &str) -> &str {
     unquoted(text, &[('"', '"'), ('\'', '\'')])
 }
 
-/// Returns the form in which the names of clusters, nodes and zones are compared. A stored name may have white space
-/// or quotes around it, also curly ones. Log entries are applied by this rule, so it can never change.
+/// Returns the form in which the names of clusters, nodes and zones are compared. A stored name may
+/// have white space or quotes around it, including curly quotes. Applying log entries depends on
+/// this rule, so it can never change.
 #[must_use]
 pub fn canonical_name(name: &str) -> &str {
     unquoted(name, &[('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')])
@@ -44,8 +45,8 @@ fn unquoted<'a>(mut text: &'a str, quotes: &[(char, char)]) -> &'a str {
     }
 }
 
-/// Escapes control, bidirectional and invisible characters in `text`, as Rust does: `\n`, `\u{1b}`. The result is safe
-/// to print on a terminal. Idempotent.
+/// Escapes control, bidirectional and invisible characters in `text`, as Rust does: `\n`, `\u{1b}`.
+/// The result is safe to print on a terminal. Idempotent.
 #[must_use]
 pub fn escaped(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());

@@ -1,8 +1,8 @@
 //! Time as an argument: the core never reads a clock.
 //!
-//! [`Instant`] orders events within one process and is never serialized. [`UnixMillis`] is wall-clock
-//! time for operators and is used only in commands and events. The clock that produces both is in the
-//! `clusterkit` crate.
+//! [`Instant`] orders events within one process and is never serialized. [`UnixMillis`] is
+//! wall-clock time for operators and is used only in commands and events. The clock that produces
+//! both is in the `clusterkit-base` crate.
 
 use core::ops::{Add, Sub};
 use core::time::Duration;

@@ -1,8 +1,8 @@
 //! [`Topology`]: an immutable snapshot of the cluster at one epoch, used for lookups.
 //!
-//! A node builds it from the replicated state ([`crate::state`]), a client from the published document.
-//! Every lookup is a few array reads without locks or allocations. Use one snapshot for several lookups
-//! whose results must be consistent.
+//! A node builds it from the replicated state ([`crate::state`]), a client from the published
+//! document. Every lookup is a few array reads without locks or allocations. Use one snapshot for
+//! several lookups whose results must be consistent.
 
 mod changes;
 
@@ -23,7 +23,7 @@ pub struct TopologyParts {
     pub cluster: ClusterId,
     /// The cluster's name.
     pub name: String,
-    /// Rises only with a recovery from a lost quorum.
+    /// The generation of the cluster, which rises only with a recovery from a lost quorum.
     pub generation: u64,
     /// The version of the topology.
     pub epoch: Epoch,
@@ -52,8 +52,8 @@ pub struct TopologyRow {
     pub epoch: Epoch,
 }
 
-/// The fields of a [`TopologyRow`], borrowed from the state. This avoids copying thousands of rows when a
-/// command changes the topology.
+/// The fields of a [`TopologyRow`], borrowed from the state. This avoids copying thousands of rows
+/// when a command changes the topology.
 pub(crate) struct RowSource<'a, B, J> {
     pub(crate) primary: Option<RaftId>,
     pub(crate) replicas: &'a [RaftId],
@@ -79,10 +79,12 @@ pub struct Topology {
     blocks: Vec<Arc<Block>>,
 }
 
-/// Number of partitions in one [`Block`]. The next snapshot copies the blocks that changed and shares the others.
+/// Number of partitions in one [`Block`]. The next snapshot copies the blocks that changed and
+/// shares the others.
 const BLOCK: usize = 256;
 
-/// The node index that means "no node". Invariant: `Topology::nodes` is shorter.
+/// The node index that means "no node". Invariant: `Topology::nodes` has fewer entries than this
+/// value.
 const NO_NODE: u16 = u16::MAX;
 
 /// The rows of successive partitions.
@@ -92,7 +94,7 @@ struct Block {
     rows: [Row; BLOCK],
     /// The members and joining nodes of these partitions. Each `Row` names its range.
     slots: Vec<Slot>,
-    /// Number of slots that a row names.
+    /// The number of slots that belong to a current row.
     used: usize,
 }
 
@@ -103,7 +105,8 @@ impl Block {
         used: 0,
     };
 
-    /// Replaces the row at `at`. Frees the slots of replaced rows when they are more than half of all slots.
+    /// Replaces the row at `at`. Frees the slots of replaced rows when they are more than half of
+    /// all slots.
     fn set<B, J>(
         &mut self,
         at: usize,
@@ -232,7 +235,8 @@ pub struct Location<'a> {
 }
 
 impl<'a> Location<'a> {
-    /// Returns the other members in order of preference. Writes must reach more nodes: see [`Topology::write_set`].
+    /// Returns the other members in order of preference. Writes must reach more nodes: see
+    /// [`Topology::write_set`].
     pub fn replicas(&self) -> impl Iterator<Item = &'a Node> + use<'a> {
         self.topology.replicas(self.partition)
     }
@@ -334,25 +338,27 @@ impl Topology {
         })
     }
 
-    /// Returns the snapshot as seen by the member `raft_id`. `is_primary`, `is_replica` and `node_id` then
-    /// refer to this member.
+    /// Returns the snapshot as seen by the member `raft_id`. `is_primary`, `is_replica` and
+    /// `node_id` then refer to this member.
     #[must_use]
     pub fn seen_by(mut self, raft_id: RaftId) -> Self {
         self.this = self.index_of(raft_id);
         self
     }
 
-    /// Returns the snapshot with the function of its custom hash, if `own` is that hash. Otherwise it is unchanged.
+    /// Returns the snapshot with `own` as its hash function, if `own` is the custom hash that the
+    /// snapshot names. Otherwise the snapshot is unchanged.
     #[must_use]
     pub fn with_key_hasher(mut self, own: CustomHash) -> Self {
         self.partitioner.supply(own);
         self
     }
 
-    /// Tells whether this snapshot can map keys to partitions. Those of a running node or a client always can.
+    /// Tells whether this snapshot can map keys to partitions. The snapshots of a running node or a
+    /// client always can.
     ///
-    /// One that was built from a document or a state with a custom hash needs [`Self::with_key_hasher`] first. Lookups
-    /// by partition work without that.
+    /// A snapshot that was built from a document or a state with a custom hash needs
+    /// [`Self::with_key_hasher`] first. Lookups by partition work without the hash function.
     #[must_use]
     pub fn can_locate(&self) -> bool {
         let custom = self.partitioner.config().algorithm.custom();
@@ -371,7 +377,8 @@ impl Topology {
         &self.name
     }
 
-    /// Returns the generation of the cluster: 0, or the Raft log index at which it recovered from a lost quorum.
+    /// Returns the generation of the cluster: 0, or the Raft log index at which it recovered from a
+    /// lost quorum.
     #[must_use]
     pub const fn generation(&self) -> u64 {
         self.generation
@@ -409,7 +416,7 @@ impl Topology {
     /// Returns the partition of `key`.
     ///
     /// # Panics
-    /// Unless [`Self::can_locate`].
+    /// If [`Self::can_locate`] returns false.
     #[must_use]
     #[inline]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
@@ -422,7 +429,7 @@ impl Topology {
     /// [`LookupError::NoPrimary`] while no in-sync member of its partition is up.
     ///
     /// # Panics
-    /// Unless [`Self::can_locate`].
+    /// If [`Self::can_locate`] returns false.
     #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Location<'_>, LookupError> {
         self.location(self.partition(key))
@@ -455,7 +462,8 @@ impl Topology {
         })
     }
 
-    /// Returns the primary of `partition`. Returns `None` if the partition has no primary or does not exist.
+    /// Returns the primary of `partition`. Returns `None` if the partition has no primary or does
+    /// not exist.
     #[must_use]
     pub fn primary(&self, partition: PartitionId) -> Option<&Node> {
         let (_, row) = self.row(partition)?;
@@ -464,8 +472,8 @@ impl Topology {
 
     /// Returns the other members of `partition` in order of preference, live or not.
     ///
-    /// **Do not replicate writes to these nodes: use [`write_set`](Self::write_set).** They do not include the nodes
-    /// that are still copying the partition, which would miss the writes.
+    /// **Do not replicate writes to these nodes: use [`write_set`](Self::write_set).** They do not
+    /// include the nodes that are still copying the partition, which would miss the writes.
     #[inline]
     pub fn replicas(&self, partition: PartitionId) -> impl Iterator<Item = &Node> {
         let replicas = self.replica_slots(partition);
@@ -478,8 +486,8 @@ impl Topology {
         members.iter().map(|slot| self.node_at(slot))
     }
 
-    /// Returns the in-sync replica set (ISR) of `partition`: the members that hold every acknowledged write, best
-    /// source first.
+    /// Returns the in-sync replica set (ISR) of `partition`: the members that hold every
+    /// acknowledged write, best source first.
     #[doc(alias = "isr")]
     pub fn in_sync(&self, partition: PartitionId) -> impl Iterator<Item = &Node> {
         let (members, _) = self.slots(partition);
@@ -556,7 +564,8 @@ impl Topology {
 
     /// Tells whether the node for which this snapshot was made is the primary of `partition`.
     ///
-    /// This is no proof of ownership: the snapshot may be outdated. Use an ownership token for that.
+    /// This is no proof of ownership: the snapshot may be outdated. Use an ownership token for
+    /// that.
     #[must_use]
     pub fn is_primary(&self, partition: PartitionId) -> bool {
         self.row(partition)
@@ -609,7 +618,8 @@ impl Topology {
         Some((block, &block.rows[partition.index() % BLOCK]))
     }
 
-    /// Returns the members and the joining nodes of `partition`. Both are empty if it does not exist.
+    /// Returns the members and the joining nodes of `partition`. Both are empty if it does not
+    /// exist.
     #[inline]
     fn slots(&self, partition: PartitionId) -> (&[Slot], &[Slot]) {
         self.row(partition).map_or((&[], &[]), |(block, row)| {

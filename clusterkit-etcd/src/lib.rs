@@ -1,12 +1,12 @@
 //! Runs a ClusterKit cluster on an existing etcd, and follows its topology from there.
 //!
-//! [`Etcd`] has the endpoints, the TLS settings and the user. It serves two sides:
+//! [`Etcd`] has the endpoints, the TLS settings and the user. Both nodes and clients use it:
 //!
-//! - **Nodes** take it as their control plane, with the default feature `engine`. etcd then replaces the embedded Raft
-//!   log and its election, so one surviving node is enough. Heartbeats, leases and failure detection stay between the
-//!   nodes.
-//! - **Clients** take an [`EtcdSource`], and need no address of a node. With `default-features = false`, they do not
-//!   link the control plane.
+//! - **Nodes** take it as their control plane, with the default feature `engine`. etcd then
+//!   replaces the embedded Raft log and its election, so one surviving node is enough. Heartbeats,
+//!   leases and failure detection stay between the nodes.
+//! - **Clients** take an [`EtcdSource`], and need no address of a node. With
+//!   `default-features = false`, they do not link the control plane.
 //!
 //! ```
 //! use clusterkit_client::Client;
@@ -24,9 +24,10 @@
 //! assert!(Etcd::new("https://etcd-0:2379").validate().is_err());
 //! ```
 //!
-//! The crate uses three calls of etcd's v3 gRPC API: `Txn`, `Watch` and `Authenticate`. It builds without `protoc`. It
-//! keeps all keys of a cluster below one prefix, takes no etcd leases, and never compacts or defragments etcd. It does
-//! not discover etcd's members: it uses the endpoints that it is given.
+//! The crate uses three calls of etcd's v3 gRPC API: `Txn`, `Watch` and `Authenticate`. It builds
+//! without `protoc`. It keeps all keys of a cluster below one prefix, takes no etcd leases, and
+//! never compacts or defragments etcd. It does not discover etcd's members: it uses the endpoints
+//! that it is given.
 //!
 //! # Cargo features
 //!

@@ -55,9 +55,9 @@ impl fmt::Debug for Etcd {
 }
 
 impl Etcd {
-    /// Returns the settings for the etcd at `endpoints`: 1 to 64 client URLs, separated by commas, which are tried in
-    /// order. Each is `http://host:port`, `https://host:port` or `host:port`. The last form uses TLS if a
-    /// [`ca`](Self::ca) is set.
+    /// Returns the settings for the etcd at `endpoints`: 1 to 64 client URLs, separated by commas,
+    /// which are tried in order. Each is `http://host:port`, `https://host:port` or `host:port`.
+    /// The last form uses TLS if a [`ca`](Self::ca) is set.
     pub fn new(endpoints: impl AsRef<str>) -> Self {
         Self {
             endpoints: parse_endpoints(endpoints.as_ref()),
@@ -70,28 +70,30 @@ impl Etcd {
         }
     }
 
-    /// Sets the prefix of all keys of the cluster; a missing `/` is appended. Default `/clusterkit/<cluster name>/`.
-    /// No other cluster or application may have keys below it.
+    /// Sets the prefix of all keys of the cluster; a missing `/` is appended. Default
+    /// `/clusterkit/<cluster name>/`. No other cluster or application may have keys below it.
     pub fn prefix(mut self, prefix: impl AsRef<str>) -> Self {
         self.prefix = Some(input::clean(prefix.as_ref()).to_owned());
         self
     }
 
-    /// Turns TLS on, and sets the CA certificates, in PEM, against which etcd's certificate is verified. etcd must
-    /// support TLS 1.3, which its releases 3.5.0 to 3.5.7 do not.
+    /// Turns TLS on, and sets the CA certificates, in PEM, against which etcd's certificate is
+    /// verified. etcd must support TLS 1.3, which its releases 3.5.0 to 3.5.7 do not.
     pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
         self.ca = Some(pem.as_ref().to_vec());
         self
     }
 
-    /// Sets the client certificate chain and its private key, both in PEM. One text that has both can be passed twice.
+    /// Sets the client certificate chain and its private key, both in PEM. One text that has both
+    /// can be passed twice.
     pub fn client_certificate(mut self, chain: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
         self.certificate = Some(ExternalCertificate::read(chain.as_ref(), key.as_ref()));
         self
     }
 
-    /// Makes each new connection call `read` for the current certificate chain and key, in PEM. If it returns no valid
-    /// pair, as during a renewal, the connection presents the [`client_certificate`](Self::client_certificate).
+    /// Makes each new connection call `read` for the current certificate chain and key, in PEM. If
+    /// it returns no valid pair, as during a renewal, the connection presents the
+    /// [`client_certificate`](Self::client_certificate).
     pub fn reload_client_certificate(
         mut self,
         read: impl Fn() -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
@@ -133,7 +135,8 @@ impl Etcd {
     /// Returns the prefix of the keys of the cluster `name`. It ends with `/`.
     pub(crate) fn prefix_of(&self, name: &str) -> String {
         let mut prefix = self.prefix.clone().unwrap_or_else(|| {
-            // The keys of the cluster `a/log` must not lie among those of `a`.
+            // The name is escaped, because the keys of a cluster `a/log` must not lie among the
+            // keys of a cluster `a`.
             let name = name.replace('%', "%25").replace('/', "%2F");
             format!("/clusterkit/{name}/")
         });

@@ -33,7 +33,8 @@ impl PublicKeys {
         }
     }
 
-    /// Returns the operations that publish `topology`, for one transaction, and the number of bytes that they write.
+    /// Returns the operations that publish `topology`, for one transaction, and the number of bytes
+    /// that they write.
     #[cfg(feature = "engine")]
     pub(crate) fn publish(
         &self,
@@ -43,7 +44,8 @@ impl PublicKeys {
 
         use crate::client::messages::RequestOp;
 
-        /// etcd keeps every version until its next compaction.
+        /// The largest topology that is published. There is a limit because etcd keeps every
+        /// version until its next compaction.
         const TOPOLOGY_MAX_BYTES: usize = 256 << 10;
         const ADDRESSES_MAX: usize = 64;
         const PLAIN: &str = "invariant: these documents are plain data";

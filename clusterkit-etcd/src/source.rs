@@ -1,7 +1,8 @@
 //! [`EtcdSource`]: a client's topology from the keys of `public.rs`.
 //!
-//! A feed watches only the small key `public/addresses`, from the current revision on, and reads both keys when it
-//! changes. So it needs none of etcd's history. When a feed ends, the client's follower opens the next.
+//! A feed watches only the small key `public/addresses`, from the current revision on, and reads
+//! both keys when it changes. So it needs none of etcd's history. When a feed ends, the client's
+//! follower opens the next feed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,12 +35,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A [`TopologySource`] that follows the topology which the cluster publishes in etcd.
 ///
-/// It needs permission to read `<prefix>public/`, and nothing else. It moves to the next endpoint when a member fails,
-/// freezes or loses its quorum. It uses the HTTP API of the nodes in two cases:
+/// It needs permission to read `<prefix>public/`, and nothing else. It moves to the next endpoint
+/// when a member fails, freezes or loses its quorum. It uses the HTTP API of the nodes in two
+/// cases:
 ///
 /// - The topology is too large to be published. etcd then has only the addresses of the nodes.
-/// - The client refreshes its topology, for example after a failed call. The nodes may be ahead of what they have
-///   published. If a node does not respond, etcd does.
+/// - The client refreshes its topology, for example after a failed call. The nodes may be ahead of
+///   what they have published. If a node does not respond, the topology is read from etcd.
 ///
 /// # Examples
 /// ```no_run
@@ -66,10 +68,11 @@ enum Published {
 }
 
 impl EtcdSource {
-    /// Returns a source for the cluster `cluster_name`. The name is not used if `etcd` has a prefix.
+    /// Returns a source for the cluster `cluster_name`. The name is not used if `etcd` has a
+    /// prefix.
     ///
     /// # Errors
-    /// As [`Etcd::validate`].
+    /// The same as for [`Etcd::validate`].
     pub fn new(etcd: &Etcd, cluster_name: &str) -> Result<Self, ConfigError> {
         let name = input::value(cluster_name)
             .map_err(|limit| ConfigError::new("cluster_name", cluster_name, limit))?;
@@ -80,8 +83,8 @@ impl EtcdSource {
         })
     }
 
-    /// Sets the token for requests to the nodes of a secured cluster. Use this in place of [`ClientBuilder::token`],
-    /// which would replace the source.
+    /// Sets the token for requests to the nodes of a secured cluster. Use this in place of
+    /// [`ClientBuilder::token`], which would replace the source.
     ///
     /// # Errors
     /// [`ConfigError`] if `token` is malformed.
@@ -104,8 +107,8 @@ impl EtcdSource {
         ClientBuilder::new(self.etcd.urls()).source(self)
     }
 
-    /// Reads the public keys at the endpoint `at`, with the revision of the publication. Returns `None` if that is
-    /// `known`.
+    /// Reads the public keys at the endpoint `at`, with the revision of the publication. Returns
+    /// `None` if that revision equals `known`.
     async fn read(&self, at: usize, known: i64) -> Result<Option<(i64, Published)>, SourceError> {
         let keys = &self.keys;
         let known = Target::ModRevision(known);
@@ -147,7 +150,8 @@ impl EtcdSource {
         Ok(Some((addresses.mod_revision, published)))
     }
 
-    /// Sends a request to the endpoint `at`. A member that checks the password gets the time that this takes.
+    /// Sends a request to the endpoint `at`. If the login is still in progress, waits for it to
+    /// finish and sends the request again.
     async fn request<T, F: Future<Output = Result<T, EtcdError>>>(
         &self,
         at: usize,
@@ -207,7 +211,7 @@ impl EtcdSource {
         }
     }
 
-    /// Returns the endpoint `at` as the client spells its seeds.
+    /// Returns the address of the endpoint `at`, in the form in which the client stores its seeds.
     fn address(&self, at: usize) -> String {
         input::address(self.etcd.urls().nth(at).unwrap_or_default())
     }
@@ -225,7 +229,7 @@ impl EtcdSource {
         self.unavailable(at, &format!("etcd has no key `{key}`: {hint}"))
     }
 
-    /// Leaves the endpoint `at`, and converts its error.
+    /// Fails over from the endpoint `at` to the next one, and converts `error`.
     fn failed(&self, at: usize, error: &EtcdError) -> SourceError {
         self.etcd.fail_over(at);
         self.unavailable(at, &error.to_string())

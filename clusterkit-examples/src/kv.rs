@@ -1,8 +1,9 @@
 //! A replicated key-value service, with the routes of the Go library's example servers.
 //!
-//! The data of one partition is a map ([`Records`]), which `clusterkit-replica` replicates: in memory, or in a
-//! database on disk. [`KvNode`] starts a node and serves the API on the port that it announces as `kv`, or on the cluster
-//! port if the cluster is secured. [`calls`] serves the same data as typed calls, `watch` the change feed, and `clusterkit-replica` the locks.
+//! The data of one partition is a map ([`Records`]), which `clusterkit-replica` replicates: in
+//! memory, or in a database on disk. [`KvNode`] starts a node and serves the API on the port that
+//! it announces as `kv`, or on the cluster port if the cluster is secured. [`calls`] serves the
+//! same data as typed calls, `watch` the change feed, and `clusterkit-replica` the locks.
 //!
 //! A request passes three steps before its handler:
 //! 1. `normalize_request` validates it, and moves the key into the query string.
@@ -128,7 +129,8 @@ struct SetResponse<'a> {
     token: Epoch,
 }
 
-/// `OwnerLayer` adds the [`OwnedKey`], which shows that this node is the primary of the key's partition.
+/// `OwnerLayer` adds the [`OwnedKey`], which shows that this node is the primary of the key's
+/// partition.
 async fn set_value<S: KvStore>(
     replica: extract::State<Replica<S>>,
     Extension(owned): Extension<OwnedKey>,
@@ -141,7 +143,8 @@ async fn set_value<S: KvStore>(
         Some(ttl_ms) => Op::SetExpiring(key, value, ttl_ms),
         None => Op::Set(key, value),
     };
-    // This returns once every in-sync replica has the write. `?` turns an `Error` into the matching HTTP status.
+    // This returns once every in-sync replica has the write. `?` turns an `Error` into the matching
+    // HTTP status.
     let written = replica.write_once(owned.partition(), id, op).await?;
     let node_id = replica.cluster().node_id().as_str();
     let response = SetResponse {
@@ -321,7 +324,8 @@ struct Document {
     ttl_ms: Option<Value>,
 }
 
-/// Any page in a browser on this machine could otherwise read and change the keys.
+/// Rejects cross-origin requests. Any web page in a browser on this machine could otherwise read
+/// and change the keys.
 async fn refuse_web_pages(
     extract::State(cluster): extract::State<ClusterKit>,
     request: Request,
@@ -333,7 +337,7 @@ async fn refuse_web_pages(
     }
 }
 
-/// Translates between the API of the clients and that of the handlers.
+/// Translates between the API that clients use and the API of the handlers.
 async fn translate(
     extract::State((cluster, limits)): extract::State<(ClusterKit, KvLimits)>,
     request: Request,
@@ -343,7 +347,8 @@ async fn translate(
     Ok(encode_response(&cluster, request, next).await)
 }
 
-/// Checks the key and the value, and puts the key into the query string, where [`routing_key`] finds it.
+/// Checks the key and the value, and puts the key into the query string, where [`routing_key`]
+/// finds it.
 async fn normalize_request(limits: KvLimits, request: Request) -> Result<Request, Rejection> {
     let (mut head, mut body) = request.into_parts();
     let query = Query::new(head.uri.query().unwrap_or_default());
@@ -378,8 +383,8 @@ async fn normalize_request(limits: KvLimits, request: Request) -> Result<Request
     Ok(Request::from_parts(head, body))
 }
 
-/// Returns the value of a `/kv/set`. With a key in `uri`, that is the whole body. Otherwise the body is a [`Document`],
-/// whose other fields are moved to `uri`.
+/// Returns the value of a `/kv/set`. With a key in `uri`, that is the whole body. Otherwise the
+/// body is a [`Document`], whose other fields are moved to `uri`.
 async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
     let body = to_bytes(body, BODY_MAX_BYTES).await.map_err(bad_request)?;
     if !query_parameter(uri, "key").is_empty() {
@@ -402,7 +407,8 @@ async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
 
 /// Adds the epoch to a response, and encodes a value as JSON unless the client accepts raw bytes.
 ///
-/// Values are forwarded raw: escaped, a large one could exceed the limit of a forwarded response.
+/// Values are forwarded raw, because a large value could exceed the size limit of a forwarded
+/// response once it is escaped.
 async fn encode_response(cluster: &ClusterKit, mut request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let accepts_raw = request.headers().get(header::ACCEPT).is_some_and(|accept| {
@@ -481,13 +487,15 @@ pub enum Medium {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct KvLimits {
-    /// The largest value that a client may write, in bytes. Default and maximum: [`VALUE_MAX_BYTES`].
+    /// The largest value that a client may write, in bytes. Default and maximum:
+    /// [`VALUE_MAX_BYTES`].
     pub value_max_bytes: usize,
     /// The maximum number of open connections on the port for keys. Default 8,192.
     pub connections_max: usize,
     /// The memory for the history of `/kv/watch`, in bytes. Default 32 MiB; 0 turns the feed off.
     pub feed_bytes: usize,
-    /// The longest id of an event of `/kv/watch`. The default is half of the 8 KiB that proxies allow for a header.
+    /// The longest id of an event of `/kv/watch`. The default is half of the 8 KiB that proxies
+    /// allow for a header.
     pub event_id_max_len: usize,
 }
 
@@ -555,7 +563,8 @@ pub struct KvNode {
 }
 
 impl KvNode {
-    /// Starts a node that serves keys on `listen`, announced as `advertise`, or on the port of a secured cluster.
+    /// Starts a node that serves keys on `listen`, announced as `advertise`, or on the port of a
+    /// secured cluster.
     ///
     /// # Errors
     /// The error of the step that failed. No port stays bound, and no file stays open.
@@ -584,8 +593,8 @@ impl KvNode {
         let settings = options.validate()?;
         refuse_lone_file(&*settings.directory())?;
 
-        // Bind before the node starts, so that it can announce the actual port. A secured cluster gets no plaintext
-        // port.
+        // Bind before the node starts, so that it can announce the actual port. A secured cluster
+        // gets no plaintext port.
         let mut listener = None;
         if !settings.is_secured() {
             let bound = Server::bind_on(&*settings.network(), listen).await;
@@ -600,7 +609,8 @@ impl KvNode {
         let body_budget = options.memory_budget().share(Pool::Bodies);
         let replica = KvReplica::start(options, store, limits).await?;
 
-        // Forwarded requests arrive on the cluster port, which may be encrypted. So both ports serve the routes.
+        // Forwarded requests arrive on the cluster port, which may be encrypted. So both ports
+        // serve the routes.
         replica.cluster().serve(replica.router(limits)?);
         let mut router = replica.router(limits)?;
         if listener
@@ -639,7 +649,7 @@ impl KvNode {
     /// Runs until a signal stops the process.
     ///
     /// # Errors
-    /// As [`Replica::run_until_signal`].
+    /// The same as for [`Replica::run_until_signal`].
     pub async fn run_until_signal(self) -> std::io::Result<()> {
         let result = match &self.replica {
             KvReplica::InMemory(replica) => replica.run_until_signal().await,

@@ -1,7 +1,9 @@
-//! The interface between the endpoints and the embedded node: [`Backend`]. The crate `clusterkit` implements it.
+//! The interface between the endpoints and the embedded node: [`Backend`]. The crate `clusterkit`
+//! implements it.
 //!
-//! The endpoints read the state of the cluster from the [`ControlPlane`] of the node. The backend adds the
-//! identity of the node, and carries out operations that need its clock, its placement or its network.
+//! The endpoints read the state of the cluster from the [`ControlPlane`] of the node. The backend
+//! adds the identity of the node, and carries out operations that need its clock, its placement or
+//! its network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,14 +118,15 @@ pub enum Access {
 
 /// The replicated partitions of the whole cluster, for backups. `clusterkit-replica` implements it.
 ///
-/// A snapshot is a string of bytes that travels in chunks. The caller chooses the number of a `transfer`, begins it at
-/// `offset` 0, and starts over after any error.
+/// A snapshot is a byte string that is transferred in chunks. The caller chooses the id `transfer`,
+/// begins at `offset` 0, and starts over after any error.
 #[async_trait]
 pub trait Snapshots: Send + Sync + 'static {
     /// Returns whether `partition` has no data.
     async fn is_empty(&self, partition: PartitionId) -> Result<bool, Problem>;
 
-    /// Returns the next chunk of a snapshot that has every write acknowledged before the transfer. The last is empty.
+    /// Returns the next chunk of a snapshot that has every write acknowledged before the transfer.
+    /// The last chunk is empty.
     async fn download(
         &self,
         partition: PartitionId,
@@ -131,8 +134,9 @@ pub trait Snapshots: Send + Sync + 'static {
         offset: u64,
     ) -> Result<Bytes, Problem>;
 
-    /// Takes the next chunk of a snapshot. An empty one replaces `partition`, and is repeated until this returns true.
-    /// `run` must be that of the [`RestoreMarker`](crate::api::backup::RestoreMarker).
+    /// Receives the next chunk of a snapshot. An empty chunk ends the upload and replaces
+    /// `partition`; the caller repeats it until this returns true. `run` must equal the run in the
+    /// [`RestoreMarker`](crate::api::backup::RestoreMarker).
     async fn upload(
         &self,
         partition: PartitionId,
@@ -142,8 +146,9 @@ pub trait Snapshots: Send + Sync + 'static {
         chunk: Bytes,
     ) -> Result<bool, Problem>;
 
-    /// Takes the next chunk of a snapshot, and changes nothing. Returns true once this node's store has found no fault
-    /// with its first page, which by default it does not look at.
+    /// Receives the next chunk of a snapshot, and changes nothing. Returns true once this node's
+    /// store has found no fault in the snapshot's first page. The default implementation checks
+    /// nothing.
     async fn check(
         &self,
         _partition: PartitionId,
@@ -154,7 +159,8 @@ pub trait Snapshots: Send + Sync + 'static {
         Ok(true)
     }
 
-    /// Compares the replicas of `partition`. Is repeated with the same `transfer` while it returns `None`.
+    /// Compares the replicas of `partition`. The caller repeats the call with the same `transfer`
+    /// while it returns `None`.
     async fn compare(
         &self,
         _partition: PartitionId,
@@ -177,7 +183,7 @@ pub trait Balancer: Send + Sync + 'static {
     /// Sets the settings of the balancer.
     async fn set(&self, balancing: Balancing, operator: Option<&str>) -> Result<Applied, Problem>;
 
-    /// Takes `steps`, unless the topology has changed since `state`.
+    /// Carries out `steps`, unless the topology has changed since `state`.
     async fn take(
         &self,
         state: &ClusterState,
@@ -186,8 +192,8 @@ pub trait Balancer: Send + Sync + 'static {
     ) -> Result<PlanId, Problem>;
 }
 
-/// The operations that the endpoints need from the embedded node. `operator` is the name of the caller who requests a
-/// change; it is recorded in the Raft log and its events.
+/// The operations that the endpoints need from the embedded node. `operator` is the name of the
+/// caller who requests a change; it is recorded in the Raft log and its events.
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
     /// Returns the application's handler for all paths that are not the cluster's, if there is one.
@@ -228,15 +234,16 @@ pub trait Backend: Send + Sync + 'static {
         Err(not_secured())
     }
 
-    /// Returns the control plane, `None` while the node has not joined a cluster. The endpoints then respond with 503
-    /// `not_ready`, except for health, readiness and peer requests.
+    /// Returns the control plane, `None` while the node has not joined a cluster. The endpoints
+    /// then respond with 503 `not_ready`, except for health, readiness and peer requests.
     fn control(&self) -> Option<Arc<dyn ControlPlane>>;
 
-    /// Returns the handler for peer requests. The endpoints also call it before the node has joined, because
-    /// the leader calls a joining node at the address that the node announced.
+    /// Returns the handler for peer requests. The endpoints also call it before the node has
+    /// joined, because the leader calls a joining node at the address that the node announced.
     fn peer(&self) -> Arc<dyn PeerHandler>;
 
-    /// Authenticates and handles the notice that the process of a member is dead. Its sender is unauthenticated.
+    /// Authenticates and handles the notice that the process of a member is dead. The sender of the
+    /// notice is unauthenticated.
     fn report_death(&self, _notice: &DeathNotice) -> Result<(), Problem> {
         let message = "this node takes no death notices";
         Err(Problem::new(ProblemCode::NotFound, message))
@@ -248,8 +255,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns information about this process.
     fn info(&self) -> NodeInfo;
 
-    /// Returns the reason why this node is not ready, or `None` if it can serve its own replicas. Problems of other
-    /// nodes and their partitions are ignored.
+    /// Returns the reason why this node is not ready, or `None` if it can serve its own replicas.
+    /// Problems of other nodes and their partitions are ignored.
     fn unready_because(&self) -> Option<String>;
 
     /// Returns what a node without a control plane waits for, `None` unless it is still starting.
@@ -262,7 +269,8 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it may stop.
+    /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it
+    /// may stop.
     async fn prestop(&self, _desired: Option<DesiredSize>) -> Result<Option<String>, Problem> {
         Err(Problem::new(
             ProblemCode::NotFound,
@@ -270,13 +278,15 @@ pub trait Backend: Send + Sync + 'static {
         ))
     }
 
-    /// Returns the reason why this node is not healthy, or `None` if it is ready and in contact with a quorum.
+    /// Returns the reason why this node is not healthy, or `None` if it is ready and in contact
+    /// with a quorum.
     fn unhealthy_because(&self) -> Option<String>;
 
     /// Returns the work that the cluster still has to do, or `None` if the cluster is settled.
     fn unsettled_because(&self) -> Option<String>;
 
-    /// Returns whether this node is in contact with a quorum. Without one, the leader that it knows may be stale.
+    /// Returns whether this node is in contact with a quorum. Without one, the leader that it knows
+    /// may be stale.
     fn has_quorum(&self) -> bool;
 
     /// Returns whether the cluster of this node has formed beside an older one, which has the data.
@@ -284,7 +294,8 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether this node has had no contact with a quorum for longer than an election takes.
+    /// Returns whether this node has had no contact with a quorum for longer than an election
+    /// takes.
     fn is_cut_off(&self) -> bool {
         false
     }
@@ -294,7 +305,8 @@ pub trait Backend: Send + Sync + 'static {
         std::future::pending().await
     }
 
-    /// Returns whether this process may still lack entries that its predecessor had applied.
+    /// Returns whether this process may still lack entries that the node's previous process had
+    /// applied.
     fn is_resuming(&self) -> bool {
         false
     }
@@ -327,25 +339,26 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Returns the access to the load; none by default.
+    /// Returns the interface to the load and its balancer; none by default.
     fn balancer(&self) -> Option<Arc<dyn Balancer>> {
         None
     }
 
-    /// Returns whether the documents of the Go releases show addresses as `:port`, for old clients on this machine.
-    /// Default false.
+    /// Returns whether the documents of the Go releases show addresses as `:port`, for old clients
+    /// on this machine. Default false.
     fn legacy_addresses(&self) -> bool {
         false
     }
 
     /// Admits a node that sent `POST /join`. Only called on the leader.
     ///
-    /// Before the backend proposes anything, it must call the node at the announced address (`Identify`). If no node or
-    /// another node responds, it must refuse with `address_unverified`. Otherwise a single join with a wrong address
-    /// could break the quorum.
+    /// Before the backend proposes anything, it must call the node at the announced address
+    /// (`Identify`). If no node or another node responds, it must refuse with `address_unverified`.
+    /// Otherwise a single join with a wrong address could break the quorum.
     async fn join(&self, join: JoinDocument) -> Result<JoinReplyDocument, Problem>;
 
-    /// Starts a drain of `node` (`on`), or cancels it. With `leave`, the node leaves when it has no data.
+    /// Starts a drain of `node` (`on`), or cancels it. With `leave`, the node leaves when it has no
+    /// data.
     async fn drain(
         &self,
         node: &NodeId,
@@ -369,8 +382,8 @@ pub trait Backend: Send + Sync + 'static {
         operator: Option<&str>,
     ) -> Result<RebalanceDocument, Problem>;
 
-    /// Computes the placement again, and proposes it if it still has the id `id`. Otherwise refuses with
-    /// `stale_epoch`.
+    /// Computes the placement again, and proposes it if it still has the id `id`. Otherwise refuses
+    /// with `stale_epoch`.
     async fn apply_rebalance(
         &self,
         id: PreviewId,
@@ -396,15 +409,16 @@ pub trait Backend: Send + Sync + 'static {
         operator: Option<&str>,
     ) -> Result<Applied, Problem>;
 
-    /// Schedules recovery from a permanent loss of quorum: at its next start, this node continues without the nodes
-    /// `lost`. Returns the partitions whose latest writes are lost as a result. With `dry_run`, schedules nothing.
+    /// Schedules recovery from a permanent loss of quorum: at its next start, this node continues
+    /// without the nodes `lost`. Returns the partitions whose latest writes are lost as a result.
+    /// With `dry_run`, schedules nothing.
     async fn recover(&self, lost: &[NodeId], dry_run: bool) -> Result<Vec<PartitionId>, Problem>;
 
     /// Returns whether `nodes` may be stopped at the same time.
     async fn may_stop(&self, nodes: &[NodeId]) -> Result<MayStop, Problem>;
 
-    /// Explains the holders of `partition`, the partitions of `node`, or both. The endpoint has checked that
-    /// the partition and the node exist.
+    /// Explains the holders of `partition`, the partitions of `node`, or both. The endpoint has
+    /// checked that the partition and the node exist.
     async fn explain(
         &self,
         partition: Option<PartitionId>,
@@ -414,8 +428,9 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the most recent plans, each with its proven minimum of transfers.
     async fn plans(&self) -> Result<PlansDocument, Problem>;
 
-    /// Returns the running operations that this node knows, and whether re-replication is suspended because too many
-    /// nodes are down. Only the leader knows the latter; other nodes return `None`.
+    /// Returns the running operations that this node knows, and whether re-replication is suspended
+    /// because too many nodes are down. Only the leader knows the latter; other nodes return
+    /// `None`.
     fn operations(&self) -> (Vec<Operation>, Option<bool>);
 
     /// Cancels `operation`, which must be a cancellable one from [`Self::operations`].

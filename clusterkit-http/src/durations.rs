@@ -31,7 +31,8 @@ pub struct DurationHistogram {
 }
 
 impl DurationHistogram {
-    /// Creates the histogram `clusterkit_NAME_seconds`. `bounds` are the upper bounds of its buckets in seconds.
+    /// Creates the histogram `clusterkit_NAME_seconds`. `bounds` are the upper bounds of its
+    /// buckets in seconds.
     #[must_use]
     pub fn new(name: &'static str, help: &'static str, bounds: &'static [f64]) -> Self {
         Self {
@@ -47,20 +48,23 @@ impl DurationHistogram {
         Self::new("request_duration", help, REQUEST_BOUNDS)
     }
 
-    /// Creates the series with these labels up front, so that its first observation shows as an increase.
+    /// Creates the series with these labels up front, so that its first observation shows as an
+    /// increase.
     #[must_use]
     pub fn with(self, labels: &[(&'static str, &str)]) -> Self {
         drop(self.series.get_or_create(&owned(labels)));
         self
     }
 
-    /// Records one duration in the series with these labels. All series of a histogram have the same label names.
+    /// Records one duration in the series with these labels. All series of a histogram have the
+    /// same label names.
     pub fn record(&self, labels: &[(&'static str, &str)], took: Duration) {
         let series = self.series.get_or_create(&owned(labels));
         series.observe(took.as_secs_f64());
     }
 
-    /// Returns the series with these labels, for code that records too often to look it up each time.
+    /// Returns the series with these labels, for code that records too often to look it up each
+    /// time.
     #[must_use]
     pub fn series(&self, labels: &[(&'static str, &str)]) -> DurationSeries {
         DurationSeries(self.series.get_or_create(&owned(labels)).clone())

@@ -1,6 +1,8 @@
-//! [`Http2Connection`]: one HTTP/2 client connection over a [`Network`], as a `tower` service for gRPC clients.
+//! [`Http2Connection`]: one HTTP/2 client connection over a [`Network`], as a `tower` service for
+//! gRPC clients.
 //!
-//! It neither reconnects nor retries, and sends no pings. The server's side is in `server/http2.rs`.
+//! It neither reconnects nor retries, and sends no pings. The server's side is in
+//! `server/http2.rs`.
 
 use std::error::Error;
 use std::fmt;
@@ -30,8 +32,9 @@ type BoxError = Box<dyn Error + Send + Sync>;
 
 /// One HTTP/2 client connection. Clones share it.
 ///
-/// One task drives it. Dropping the last clone ends that task and closes the connection, so keep a clone while the body
-/// of a response is read. Requests need only a path: the connection sets the scheme and the authority.
+/// One task drives it. Dropping the last clone ends that task and closes the connection, so keep a
+/// clone while the body of a response is read. Requests need only a path: the connection sets the
+/// scheme and the authority.
 #[derive(Clone)]
 pub struct Http2Connection {
     sender: SendRequest<UnsyncBoxBody<Bytes, BoxError>>,
@@ -44,10 +47,12 @@ pub struct Http2Connection {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Http2Error {
-    /// No connection was possible, or it had closed before the request. Nothing was sent; a retry is safe.
+    /// No connection was possible, or it had closed before the request. Nothing was sent; a retry
+    /// is safe.
     #[error("no connection")]
     Unreachable(#[source] BoxError),
-    /// The server accepted the connection, and then closed it or spoke another protocol. No request was sent.
+    /// The server accepted the connection, and then closed it or spoke another protocol. No request
+    /// was sent.
     #[error("the server did not complete the HTTP/2 handshake")]
     Unsupported(#[source] BoxError),
     /// The connection or the stream broke after the request may have been sent. Unknown outcome.
@@ -73,11 +78,12 @@ impl fmt::Debug for Http2Connection {
 }
 
 impl Http2Connection {
-    /// Connects to `to`, and waits for the server's `SETTINGS` frame, which proves that it speaks HTTP/2.
+    /// Connects to `to`, and waits for the server's `SETTINGS` frame, which proves that it speaks
+    /// HTTP/2.
     ///
     /// # Errors
-    /// [`Http2Error::Unreachable`] or [`Http2Error::Unsupported`]. If the server does not respond, the call may never
-    /// return, so callers must apply a timeout.
+    /// [`Http2Error::Unreachable`] or [`Http2Error::Unsupported`]. If the server does not respond,
+    /// the call may never return, so callers must apply a timeout.
     ///
     /// # Cancel safety
     /// Dropping the future closes what was opened.
@@ -140,7 +146,7 @@ where
     type Error = Http2Error;
     type Future = BoxFuture<'static, Result<Self::Response, Http2Error>>;
 
-    /// Always ready: requests wait in the connection, and a closed one fails them.
+    /// Always ready: requests are queued in the connection, and they fail if it is closed.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Http2Error>> {
         Poll::Ready(Ok(()))
     }

@@ -1,12 +1,12 @@
 //! The HTTP and JSON interfaces of a ClusterKit node.
 //!
-//! **This crate is internal, and any release may change it.** Its API is the items that `clusterkit` and
-//! `clusterkit-client` re-export, such as [`client`] and `transport`.
+//! **This crate is internal, and any release may change it.** Its API is the items that
+//! `clusterkit` and `clusterkit-client` re-export, such as [`client`] and `transport`.
 //!
 //! [`api`] has all JSON documents, [`client`] is a small keep-alive HTTP/1.1 client with
-//! server-sent events. The default feature `server` adds `server` (the listener), `routes` (the endpoints
-//! of a node, over a `backend::Backend`) and `transport` (requests between nodes). Clients turn this
-//! feature off, because they need none of that.
+//! server-sent events. The default feature `server` adds `server` (the listener), `routes` (the
+//! endpoints of a node, over a `backend::Backend`) and `transport` (requests between nodes).
+//! Clients turn this feature off, because they need none of that.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -34,8 +34,9 @@
 //! }
 //! ```
 //!
-//! The embedded node, which implements the backend, is in the crate `clusterkit`. The rules of the cluster
-//! are in `clusterkit-core`. Public signatures contain no hyper types, except in the modules `tower` and `http2`.
+//! The embedded node, which implements the backend, is in the crate `clusterkit`. The rules of the
+//! cluster are in `clusterkit-core`. Public signatures contain no hyper types, except in the
+//! modules `tower` and `http2`.
 //!
 //! The manual, which these pages cite, is in the repository.
 //!

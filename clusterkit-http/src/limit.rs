@@ -1,4 +1,5 @@
-//! `ProcessLimit`: reports that clients have reached a limit of this process, in the log, the metrics and the status.
+//! `ProcessLimit`: reports that clients have reached a limit of this process, in the log, the
+//! metrics and the status.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,7 +14,8 @@ use crate::metrics::{Counters, Metric};
 /// The shortest time between two warnings about one limit.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Most limits are shares of the open-file limit, which all servers of a process have in common.
+/// The limits that have been reached. This is global, because most limits are shares of the
+/// open-file limit, which all servers of a process have in common.
 static REACHED: Mutex<BTreeMap<ProcessLimit, Reached>> = Mutex::new(BTreeMap::new());
 
 /// A limit at which clients are refused or delayed.
@@ -44,7 +46,7 @@ impl ProcessLimit {
         Self::BODY_BUDGET,
     ];
 
-    /// Counts that this limit was reached, and logs `message` at most once a minute.
+    /// Counts one more time that this limit was reached, and logs `message` at most once a minute.
     pub fn report(self, message: impl Display) {
         let should_warn = reached()
             .entry(self)
@@ -55,7 +57,8 @@ impl ProcessLimit {
         }
     }
 
-    /// Returns whether `error` means that no file descriptor is free, and reports that.
+    /// Returns whether `error` means that no file descriptor is free. If so, reports that the
+    /// open-file limit was reached.
     pub fn report_if_out_of_files(error: &std::io::Error) -> bool {
         // `ENFILE` and `EMFILE` have no `ErrorKind`.
         let is_reached = matches!(error.raw_os_error(), Some(23 | 24));
@@ -80,7 +83,7 @@ impl ProcessLimit {
     }
 }
 
-/// Tells one reader about the limits that are reached.
+/// Tracks, for one reader, which limits have been reached since its last check.
 #[derive(Debug, Default)]
 pub struct LimitWatch(BTreeMap<ProcessLimit, u64>);
 
@@ -98,7 +101,7 @@ impl LimitWatch {
 }
 
 impl Reached {
-    /// Returns whether a warning is due.
+    /// Records that the limit was reached, and returns whether a warning is due.
     fn record(&mut self, message: String) -> bool {
         self.last_message = message;
         self.count += 1;

@@ -1,11 +1,14 @@
-//! [`Link`]: the framed protocol between nodes, on an upgraded HTTP connection. The manual's page "Storage and wire formats" has the bytes.
+//! [`Link`]: the framed protocol between nodes, on an upgraded HTTP connection. The manual's page
+//! "Storage and wire formats" specifies the encoding.
 //!
-//! A frame holds a whole request or response. One write carries all frames that are ready, and responses come in any
-//! order. `server/service/session.rs` serves every link. There are two clients:
+//! A frame holds a whole request or response. One write carries all frames that are ready, and
+//! responses come in any order. `server/service/session.rs` serves every link. There are two
+//! clients:
 //!
 //! - An RPC has a pooled link to itself, so nothing delays a heartbeat (`client/linked.rs`).
-//! - Forwarded requests share one (`tower/multiplexed.rs`). There is no flow control: a response that is large or a
-//!   stream is *parked*, and the forwarding node fetches it on a connection of its own.
+//! - Forwarded requests share one link (`tower/multiplexed.rs`). A link has no flow control, so a
+//!   large or streamed response is *parked*: the server keeps it, and the forwarding node fetches
+//!   it on a separate connection.
 
 use std::future::poll_fn;
 use std::io;
@@ -25,56 +28,68 @@ use crate::server::EXEMPT_BODY_BYTES;
 /// The value of the header `upgrade`.
 pub(crate) const PROTOCOL: &str = "clusterkit-link-2";
 
-/// The path that opens a shared link, and fetches a parked response. It is harmless on a node that knows neither.
+/// The path for opening a shared link and for fetching a parked response. A request to it is
+/// harmless on a node that supports neither.
 pub(crate) const PATH: &str = "/health";
 
-/// The header with the ticket of a parked response, on the fetch and on its response.
+/// The header that carries the ticket of a parked response. It is set on the request that fetches
+/// the response, and on the response itself.
 pub(crate) const TICKET: &str = "x-clusterkit-parked";
 
-/// The largest payloads of requests and of responses on a shared link. Such a request needs no share of the body budget.
+/// The maximum payload sizes of requests and of responses on a shared link. A request of this size
+/// is exempt from the body budget.
 pub(crate) const SHARED_REQUEST_BYTES: usize = EXEMPT_BODY_BYTES;
 pub(crate) const SHARED_RESPONSE_BYTES: usize = 64 << 10;
 
-/// The largest response on a shared link of a server that shuts down, from which no parked one can be fetched.
+/// The maximum size of a response on a shared link while the server shuts down. A parked response
+/// could no longer be fetched then.
 pub(crate) const CLOSING_RESPONSE_BYTES: usize = 64 << 20;
 
 /// The largest body of an RPC on a link. For larger ones the overhead of HTTP is negligible.
 pub(crate) const RPC_BODY_BYTES: usize = 4 << 20;
 
-/// The most bytes before the body of a payload. It keeps every length among them below 2^16.
+/// The maximum size of a payload's head, which is everything before the body. This keeps every
+/// length field in the head below 2^16.
 pub(crate) const HEAD_BYTES: usize = u16::MAX as usize;
 
-/// The most requests in flight on one link. The server refuses a further one, and closes the link.
+/// The maximum number of requests in flight on one link. The server refuses any further request,
+/// and closes the link.
 pub(crate) const REQUESTS_MAX: usize = 256;
 
-/// The ids of RPCs, one for each head. The first is that of the RPC that has offered the upgrade.
+/// The ids of RPCs, one for each distinct request head. The first id belongs to the RPC that
+/// offered the upgrade.
 pub(crate) const RPC_IDS: std::ops::Range<u32> = 1..17;
 
-/// The kind, the id and the length of the payload.
+/// The size of a frame header, which holds the kind, the id and the length of the payload.
 const HEADER_BYTES: usize = 1 + 4 + 4;
 
 /// A buffer that has grown above this is freed after use.
 const KEPT_BYTES: usize = 128 << 10;
 
-/// The free space for one read.
+/// The buffer space that is reserved before each read.
 const READ_BYTES: usize = 16 << 10;
 
-/// Nothing is read while this much is unsent, so that a peer that does not read cannot make it grow.
+/// The link stops reading while more than this many bytes are unsent, so that a peer that does not
+/// read cannot make the output buffer grow.
 const UNSENT_MAX_BYTES: usize = 4 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Request = 1,
-    /// From the client: it waits no more. From the server: the response has failed, with an unknown outcome.
+    /// From the client: it no longer waits for the response. From the server: the response has
+    /// failed, and the outcome is unknown.
     Cancel = 2,
     Response = 3,
-    /// The payload is the ticket of the response.
+    /// The server has parked the response. The payload is the ticket with which the client fetches
+    /// it.
     Parked = 4,
-    /// No handler has seen the request, and the server takes no more. With the id 0, only the latter.
+    /// No handler has seen the request, and the server accepts no more requests on this link. With
+    /// the id 0, the frame refers to no request, and only says that no more are accepted.
     Refused = 5,
-    /// The server sends it back.
+    /// A liveness check, which the server echoes.
     Ping = 6,
-    /// On a pooled link: another body for the last request with this id.
+    /// On a pooled link: a new request that reuses the head of the last request with this id. The
+    /// payload is only the body.
     Repeat = 7,
 }
 
@@ -93,7 +108,7 @@ impl Kind {
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) kind: Kind,
-    /// Names the request among those in flight on its link.
+    /// Identifies the request among the requests in flight on its link.
     pub(crate) id: u32,
     pub(crate) payload: Bytes,
 }
@@ -180,7 +195,8 @@ impl Frames {
     }
 }
 
-/// Returns whether the payload of a response with these headers and this length stays within `limit`.
+/// Returns whether the payload of a response with these headers and this length stays within
+/// `limit`.
 pub(crate) fn fits(headers: &HeaderMap, body_bytes: u64, limit: usize) -> bool {
     let head = 2 + fields_bytes(headers);
     head <= HEAD_BYTES && body_bytes.saturating_add(head as u64) <= limit as u64
@@ -225,7 +241,7 @@ fn take_fields(payload: &mut Bytes) -> Option<HeaderMap> {
 fn take_text(payload: &mut Bytes) -> Option<Bytes> {
     let length = usize::from(payload.try_get_u16().ok()?);
     let text = (length <= payload.len()).then(|| payload.split_to(length))?;
-    // A head that is kept must not hold a large body.
+    // Copy the text if the body is large, so that a cached head does not keep that body in memory.
     Some(if payload.len() > SHARED_REQUEST_BYTES {
         Bytes::copy_from_slice(&text)
     } else {
@@ -242,7 +258,7 @@ pub(crate) fn invalid() -> io::Error {
 pub(crate) struct Link {
     stream: TokioIo<Upgraded>,
     input: BytesMut,
-    /// Sent while [`Self::next`] waits.
+    /// The outgoing frames, which are sent while [`Self::next`] waits.
     pub(crate) output: Frames,
 }
 
@@ -255,8 +271,9 @@ impl Link {
         }
     }
 
-    /// Returns the next frame, and sends the output while there is none. Fails if its payload exceeds `limit`, or if
-    /// `has_room` refuses the number of its bytes that have arrived.
+    /// Returns the next frame, and sends the pending output while it waits. Fails if the frame's
+    /// payload exceeds `limit`, or if `has_room` returns `false` for the number of payload bytes
+    /// that have arrived so far.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -301,7 +318,8 @@ impl Link {
     }
 }
 
-/// Takes the first frame from `input`, if all of it has arrived. [`Link::next`] describes the arguments.
+/// Takes the first frame from `input`, if all of it has arrived. [`Link::next`] describes the
+/// arguments.
 pub(crate) fn take_frame(
     input: &mut BytesMut,
     limit: usize,

@@ -1,4 +1,5 @@
-//! [`Metric`]: the metrics that an application adds to `GET /metrics`. `routes/metrics.rs` encodes them.
+//! [`Metric`]: the metrics that an application adds to `GET /metrics`. `routes/metrics.rs` encodes
+//! them.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -1,7 +1,7 @@
-//! Decodes query strings, also those of old clients, and escapes values for requests.
+//! Decodes query strings, including those that old clients send, and escapes values for requests.
 //!
-//! Old clients do not escape keys. So a `%` without two hexadecimal digits, a raw UTF-8 byte and any
-//! printable character in a value are not changed. `+` is a space, like in HTML forms.
+//! Old clients do not escape keys. So a `%` without two hexadecimal digits, a raw UTF-8 byte and
+//! any printable character in a value are not changed. `+` is a space, like in HTML forms.
 
 use std::borrow::Cow;
 
@@ -53,7 +53,7 @@ fn decode(value: &str) -> Vec<u8> {
     unescape(&value.replace('+', " "))
 }
 
-/// Decodes one segment of a path. There, `+` is no space.
+/// Decodes one segment of a path. In a path, `+` does not stand for a space.
 #[must_use]
 pub fn unescape(segment: &str) -> Vec<u8> {
     percent_decode_str(segment).collect()

@@ -1,8 +1,8 @@
 //! Connects `tower` services with the server, the endpoints and the client: [`TowerHandler`],
 //! [`StreamingHandler`] and [`Endpoints`].
 //!
-//! The rest of this crate has its own request and response types. Only here do the types of the crate `http` appear in
-//! public signatures, because all `tower` services use them.
+//! The rest of this crate has its own request and response types. Only here do the types of the
+//! crate `http` appear in public signatures, because all `tower` services use them.
 
 pub(crate) mod ending;
 mod event_source;
@@ -55,18 +55,20 @@ const NOT_IN_STATUS: &AsciiSet = &CONTROLS.add(b'%');
 /// Any error of a body.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An in-memory body: that of another node's response, or of an error response.
+/// An in-memory body, either of another node's response or of an error response.
 pub type WholeBody = UnsyncBoxBody<Bytes, !>;
 
 /// A body that is read while it arrives.
 pub type StreamedBody = UnsyncBoxBody<Bytes, io::Error>;
 
-/// The target of a request as the server received it, before a router has removed a prefix. An extension of requests.
+/// A request extension with the request's target as the server received it, before a router removed
+/// any prefix.
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_structs, reason = "it only names its content")]
 pub struct ReceivedUri(pub Uri);
 
-/// A [`Handler`] that passes requests to a service, with their whole body. The service may upgrade the connection.
+/// A [`Handler`] that passes requests to a service, with their whole body. The service may upgrade
+/// the connection.
 #[derive(Clone, Debug)]
 pub struct TowerHandler<S> {
     service: S,
@@ -103,8 +105,8 @@ where
     }
 }
 
-/// Like [`TowerHandler`], but the service gets each request at once, and reads its body while it arrives. The service
-/// must limit the size of the body.
+/// Like [`TowerHandler`], but the service gets each request at once, and reads its body while it
+/// arrives. The service must limit the size of the body.
 #[derive(Clone, Debug)]
 pub struct StreamingHandler<S> {
     service: S,
@@ -193,8 +195,8 @@ where
     }
 }
 
-/// Makes the span in which a request with these headers was sent the parent of `span`. Without the feature
-/// `opentelemetry`, does nothing.
+/// Sets the parent of `span` to the sender's span, which these request headers identify. Without
+/// the feature `opentelemetry`, does nothing.
 pub fn continue_trace(span: &Span, headers: &HeaderMap) {
     trace::adopt(span, headers);
 }
@@ -207,7 +209,8 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     matches!(suffix, Some([] | [b'+' | b';', ..]))
 }
 
-/// Responds with 503 while the application has set no service. With 404, a client would conclude that its data is lost.
+/// Responds with 503 while the application has set no service. With 404, a client would conclude
+/// that its data is lost.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Unserved;
@@ -219,13 +222,15 @@ impl Handler for Unserved {
     }
 
     fn streams_body(&self, head: &Request) -> bool {
-        // A client of a bidirectional call, such as reflection, would wait for the timeout of its body.
+        // If the body were buffered, the client of a bidirectional call, such as reflection, would
+        // get no response until the body timed out.
         is_grpc(&head.headers)
     }
 
     async fn handle(&self, request: Request) -> Response {
         if is_grpc(&request.headers) && request.path().starts_with("/clusterkit.v1.Cluster/") {
-            // No service of the application will serve it, so its client must not wait.
+            // The application will never serve this path, so the client must not wait for a service
+            // to be set.
             let mut response = Response::typed(200, "application/grpc", Bytes::new());
             set_grpc_status(
                 &mut response.headers,
@@ -250,8 +255,8 @@ impl Handler for Unserved {
     }
 }
 
-/// The endpoints of a node as a service, for the application's own server. Nodes do not reach each other through it:
-/// they must use the cluster port.
+/// The endpoints of a node as a service, for the application's own server. Nodes do not reach each
+/// other through it: they must use the cluster port.
 #[derive(Clone, Debug)]
 pub struct Endpoints {
     api: Arc<ClusterApi>,

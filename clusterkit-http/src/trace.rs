@@ -1,12 +1,14 @@
 //! Propagates traces between processes in the W3C `traceparent` header.
 //!
-//! The spans are those of `tracing`. With the feature `opentelemetry`, a request carries the context of the span in
-//! which it was sent, and the span of its handler gets the sender's span as its parent. The application chooses the
-//! OpenTelemetry propagator and exporter. Without the feature, spans only appear in the logs.
+//! The spans are those of `tracing`. With the feature `opentelemetry`, a request carries the
+//! context of the span in which it was sent, and the span of its handler gets the sender's span as
+//! its parent. The application chooses the OpenTelemetry propagator and exporter. Without the
+//! feature, spans only appear in the logs.
 
 use hyper::HeaderMap;
 
-/// Adds the context of the current span to the headers of a request. Replaces that of a forwarded request.
+/// Adds the context of the current span to the headers of a request. In a forwarded request, this
+/// replaces the existing context.
 #[cfg(feature = "opentelemetry")]
 pub(crate) fn inject(headers: &mut HeaderMap) {
     use hyper::header::{HeaderName, HeaderValue};
@@ -57,14 +59,15 @@ pub(crate) fn adopt(span: &tracing::Span, headers: &HeaderMap) {
     let context = opentelemetry::global::get_text_map_propagator(|propagator| {
         propagator.extract(&Headers(headers))
     });
-    // Refused if nothing records the span.
+    // This fails if nothing records the span, which is harmless.
     let _ = span.set_parent(context);
 }
 
 #[cfg(not(feature = "opentelemetry"))]
 pub(crate) const fn inject(_: &mut HeaderMap) {}
 
-/// Makes the span in which a request was sent the parent of `span`. Without the feature `opentelemetry`, does nothing.
+/// Makes the span in which a request was sent the parent of `span`. Without the feature
+/// `opentelemetry`, does nothing.
 #[cfg(all(not(feature = "opentelemetry"), feature = "server"))]
 pub(crate) const fn adopt(_: &tracing::Span, _: &HeaderMap) {}
 
@@ -79,10 +82,10 @@ pub(crate) fn context_as_text() -> Vec<u8> {
     text
 }
 
-/// As [`adopt`], with the result of [`context_as_text`].
+/// Like [`adopt`], but reads the context from the output of [`context_as_text`].
 #[cfg(feature = "server")]
 pub(crate) fn adopt_text(span: &tracing::Span, text: &[u8]) {
-    /// No propagator writes more.
+    /// No propagator writes more headers than this.
     const HEADERS_MAX: usize = 16;
     let header = |line: &str| {
         let (name, value) = line.split_once(':')?;

@@ -1,9 +1,9 @@
 //! The transports for RPCs between nodes. [`PeerTransport`] selects one.
 //!
-//! The default is [`HttpTransport`]: `POST /peer/v1/<kind>` with binary bodies. The feature `grpc` adds
-//! `GrpcTransport`, and an application can implement [`CustomTransport`]. [`crate::routes`] receives the requests of
-//! all three, with the same checks. `clusterkit-raft` defines the bodies of the Raft kinds, and `clusterkit` defines
-//! the others.
+//! The default is [`HttpTransport`]: `POST /peer/v1/<kind>` with binary bodies. The feature `grpc`
+//! adds `GrpcTransport`, and an application can implement [`CustomTransport`]. [`crate::routes`]
+//! receives the requests of all three, with the same checks. `clusterkit-raft` defines the bodies
+//! of the Raft kinds, and `clusterkit` defines the others.
 
 mod custom;
 mod frame;

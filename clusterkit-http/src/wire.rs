@@ -1,5 +1,5 @@
-//! The versions of the peer wire format: members send the versions that they read in a header, and need one
-//! in common. The format itself is in `clusterkit-raft`.
+//! The versions of the peer wire format: members send the versions that they read in a header, and
+//! need one in common. The format itself is in `clusterkit-raft`.
 
 use std::ops::RangeInclusive;
 

@@ -21,21 +21,26 @@ use crate::records::encode;
 
 pub(crate) const PROTOCOL: &str = "objects";
 
-/// How long the primary may take: for the lock, and then for its replica.
+/// How long the primary may take to respond: it waits for the lock, and then for its replica.
 const RESPONSE_TIMEOUT: Duration = LOCK_TIMEOUT.saturating_add(Duration::from_secs(10));
 
-/// How long a response may take once its sender is no longer the primary. After a handover it is on its way already.
+/// How long to keep waiting for a response once the node that was asked is no longer the primary.
+/// After a handover, the response is already on its way.
 const DEPOSED_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The requests in flight to one node that wait for a lock, and likewise the others. A node has 128 connections for its
-/// messages to a peer. Waiters must leave some to the write that they wait for, and writes to their replication.
+/// The maximum number of requests in flight to one node. It applies separately to requests that
+/// wait for a lock and to all other requests. A node has 128 connections for its messages to a
+/// peer. Waiters must leave some connections for the write that they wait for, and writes must
+/// leave some for their replication.
 const IN_FLIGHT_MAX: usize = 48;
 
 pub(crate) struct Forwarder {
     node: ClusterKit,
-    /// For each peer, and for requests with and without a wait.
+    /// One semaphore for each peer and each class of request: requests that wait for a lock, and
+    /// requests that do not.
     permits: Mutex<BTreeMap<(RaftId, bool), Arc<Semaphore>>>,
-    /// One caller at a time waits at the primary, so that a contended object takes one permit.
+    /// Lets only one caller at a time wait at the primary for an object, so that a contended object
+    /// uses only one permit.
     waiters: Locks,
 }
 
@@ -126,7 +131,8 @@ pub(crate) fn unexpected() -> ObjectError {
     ))
 }
 
-/// Serves the requests of other nodes. The node owns it, so a strong handle would keep the store open for ever.
+/// Serves the requests of other nodes. The node owns the receiver, so a strong reference to the
+/// primary would keep the store open forever.
 pub(crate) struct Receiver(pub(crate) Arc<OnceLock<Weak<Primary>>>);
 
 #[async_trait::async_trait]

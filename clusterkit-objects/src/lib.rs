@@ -1,9 +1,11 @@
-//! The durable objects of `clusterkit-agent --state`, without HTTP, so that the simulator runs them too.
+//! The durable objects of `clusterkit-agent --state`, without HTTP, so that the simulator runs them
+//! too.
 //!
-//! **This crate is internal, and any release may change it.** Applications use the agent's local API,
-//! which the manual's page "Durable objects" describes.
+//! **This crate is internal, and any release may change it.** Applications use the agent's local
+//! API, which the manual's page "Durable objects" describes.
 //!
-//! The objects are one `OnDisk` state of `clusterkit-replica`, which replicates, moves and backs them up.
+//! The objects are one `OnDisk` state of `clusterkit-replica`, which replicates, moves and backs
+//! them up.
 //!
 //! | module | job |
 //! | --- | --- |

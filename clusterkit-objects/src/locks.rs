@@ -1,7 +1,8 @@
 //! [`Locks`]: the callers that wait for the objects of one partition, in the memory of its primary.
 //!
-//! The locks are advisory, and a failover ends them. They only avoid conflicts: the version in a change is what refuses a
-//! stale writer. So they cost no commit, unlike those of `clusterkit-replica`.
+//! The locks are advisory, and a failover drops them. They only avoid conflicts: a stale writer is
+//! rejected by the version check of its change. So they need no commit, unlike the locks of
+//! `clusterkit-replica`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +22,7 @@ pub(crate) struct Locks(Mutex<BTreeMap<ObjectId, Queue>>);
 
 #[derive(Default)]
 struct Queue {
-    /// The first one holds the lock.
+    /// The first caller holds the lock.
     callers: VecDeque<Arc<Caller>>,
     /// `None` until a new holder has noticed its turn.
     expires: Option<Instant>,
@@ -40,7 +41,7 @@ pub(crate) struct Turn<'a> {
 }
 
 impl Turn<'_> {
-    /// Leaves the lock with its caller, for a later request.
+    /// Lets the caller keep the lock for a later request.
     pub(crate) fn keep(mut self) {
         self.id = None;
     }
@@ -59,7 +60,8 @@ impl Locks {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the place that the caller `id` may have from an earlier request.
+    /// Returns a guard for the place in the queue that the caller `id` may still have from an
+    /// earlier request.
     pub(crate) const fn resume<'a>(&'a self, object: &'a ObjectId, id: &'a str) -> Turn<'a> {
         Turn {
             locks: self,
@@ -68,7 +70,8 @@ impl Locks {
         }
     }
 
-    /// Waits until `id` holds the lock, or renews it. Returns `None` if `id` was removed from the queue meanwhile.
+    /// Waits until `id` holds the lock, or renews the lock if `id` already holds it. Returns `None`
+    /// if `id` was removed from the queue meanwhile.
     pub(crate) async fn acquire<'a>(
         &'a self,
         object: &'a ObjectId,
@@ -100,7 +103,8 @@ impl Locks {
 
     fn enqueue(&self, object: &ObjectId, id: &str, now: Instant) -> Arc<Caller> {
         let mut queues = self.queues();
-        // Nothing else removes a lock that its holder has abandoned, and for which nobody waits.
+        // Occasionally remove expired locks. Nothing else removes a lock that its holder has
+        // abandoned and that nobody waits for.
         if queues.len().is_power_of_two() {
             queues.retain(|_, queue| queue.callers.len() > 1 || !queue.has_expired(now));
         }
@@ -125,7 +129,8 @@ impl Locks {
         }
     }
 
-    /// Extends the lock of `id`, or gives it one that is free. A holder gets its lock back that way after a failover.
+    /// Extends the lock that `id` holds, or gives `id` the lock if it is free. This is how a holder
+    /// gets its lock back after a failover.
     pub(crate) fn renew(&self, object: &ObjectId, id: &str, now: Instant) {
         let mut queues = self.queues();
         let queue = queues.entry(object.clone()).or_default();

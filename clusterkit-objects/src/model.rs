@@ -1,4 +1,5 @@
-//! Objects and their changes. The names of fields and variants are stored in the WAL and in `records`, and sent between nodes.
+//! Objects and their changes. The names of fields and variants are stored in the WAL and in
+//! `records`, and sent between nodes.
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -24,7 +25,8 @@ impl ObjectId {
     /// Returns the id. The `name` may be empty.
     ///
     /// # Errors
-    /// The key or the name is too long, or has the NUL that separates them in the store.
+    /// The key is empty, or the key or the name is too long or contains NUL, which separates the
+    /// two in the store.
     pub fn new(key: &str, name: &str) -> Result<Self, ConfigError> {
         for (field, text, min) in [("the key", key, 1), ("the name", name, 0)] {
             if !(min..=NAME_MAX_BYTES).contains(&text.len()) || text.contains('\0') {
@@ -54,7 +56,8 @@ impl ObjectId {
 pub struct Object {
     /// The application's bytes.
     pub value: Bytes,
-    /// The position of its last [`ObjectChange`]. The delivery of an alarm keeps it.
+    /// The log position of the object's last [`ObjectChange`]. The delivery of an alarm does not
+    /// change it.
     pub version: Position,
     /// Its alarm, until the hook has succeeded.
     pub alarm: Option<ObjectAlarm>,
@@ -65,30 +68,35 @@ pub struct Object {
 pub struct ObjectAlarm {
     /// The time that the application has set.
     pub at: UnixMillis,
-    /// The change that has set it, which identifies it.
+    /// The position of the change that set the alarm. It identifies the alarm.
     pub set_by: Position,
     /// How often its hook has failed.
     pub failures: u32,
     /// The time of the next attempt.
     pub due: UnixMillis,
-    /// The evidence that its hook brings the application down. An attempt adds one before it begins, and another if the
-    /// application dies or hangs meanwhile. Any other end of the hook clears them.
+    /// A count of the evidence that the alarm's hook crashes the application. An attempt adds one
+    /// strike before it begins, and another if the application dies or hangs meanwhile. Any other
+    /// end of the hook clears the strikes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub strikes: u32,
 }
 
 impl ObjectAlarm {
-    /// From so many strikes on, the hook runs beside no other suspect.
+    /// From this number of strikes on, an alarm is a suspect: its hook never runs concurrently with
+    /// the hook of another suspect.
     pub(crate) const SUSPECT: u32 = 2;
-    /// Two applications, or four whole nodes, have gone down during the hook.
+    /// From this number of strikes on, an alarm is parked. This takes two crashes of the
+    /// application, or four crashes of a whole node, during the hook.
     pub(crate) const PARKED: u32 = 4;
 
-    /// Returns whether an attempt has failed. A single strike may be that of the attempt in progress.
+    /// Returns whether an attempt has failed. A single strike does not count, because it may belong
+    /// to the attempt in progress.
     pub const fn is_failing(&self) -> bool {
         self.failures > 0 || self.strikes >= Self::SUSPECT
     }
 
-    /// Returns whether the next attempt is put off for long, because the hook keeps bringing the application down.
+    /// Returns whether the next attempt is postponed for a long time, because the hook keeps
+    /// crashing the application.
     pub const fn is_parked(&self) -> bool {
         self.strikes >= Self::PARKED
     }
@@ -98,10 +106,11 @@ const fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// What an operator does with an alarm. Neither changes the version of the object.
+/// An operator's action on an alarm. Neither action changes the version of the object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AlarmRepair {
-    /// Ends its backoff, or unparks it. It still does not ring before its time.
+    /// Ends the alarm's backoff, or unparks the alarm. It still does not fire before the time that
+    /// the application has set.
     Retry,
     /// Removes it.
     Cancel,
@@ -112,9 +121,9 @@ pub enum AlarmRepair {
 pub enum Remembered {
     /// The id is unknown, or an older build has recorded it.
     Unknown,
-    /// It has deleted the object.
+    /// The request has deleted the object.
     Deletion,
-    /// It has written this value, or given this response.
+    /// The request has written this value, or got this response.
     Value(Bytes),
 }
 
@@ -172,17 +181,17 @@ pub enum AlarmChange {
 pub struct ObjectRead {
     /// The object, if it exists.
     pub object: Option<Object>,
-    /// Whether a change with the request id was applied. Then `object` is what that change has found, so that the
-    /// repeated handler computes the same response.
+    /// Whether a change with the request id was already applied. If so, `object` is the object as
+    /// it was before that change, so that the repeated handler computes the same response.
     pub is_replay: bool,
 }
 
 /// The result of a change whose conditions hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectWritten {
-    /// The version that it has written.
+    /// The version that the change has written.
     pub version: Position,
-    /// Whether an earlier change with its request id has done so.
+    /// Whether an earlier change with the same request id has written this version.
     pub is_replay: bool,
 }
 
@@ -208,7 +217,8 @@ pub struct ObjectPage {
     pub has_more: bool,
 }
 
-/// The reason why a request has failed. Only [`Self::Unknown`] may have written.
+/// The reason why a request has failed. Only after [`Self::Unknown`] may the change have been
+/// written.
 #[derive(Clone, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum ObjectError {
     /// The request has not reached the primary.
@@ -217,10 +227,11 @@ pub enum ObjectError {
     /// The primary cannot serve the request now.
     #[error("{0}")]
     Unavailable(String),
-    /// Only reads and deletes are served.
+    /// The disk is full, so only reads and deletes are served.
     #[error("{0}")]
     DiskFull(String),
-    /// The request id is known, but the values that belong to it have made room for later ones.
+    /// The request id is known, but the values stored for it were evicted to make room for later
+    /// values.
     #[error(
         "an earlier attempt of this request was applied, but later changes have displaced what it \
          found and wrote"

@@ -1,4 +1,5 @@
-//! [`Objects`]: the objects of the whole cluster, from any node. A request goes to its `primary`, if need be by `forward`.
+//! [`Objects`]: access to the objects of the whole cluster from any node. The module `primary`
+//! serves each request, and `forward` sends it there if the primary is on another node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -23,7 +24,8 @@ use crate::model::{
 use crate::primary::{Primary, Request, Response};
 use crate::state::Op;
 
-/// For how long a request looks for its primary, as a forwarded request does, and at which interval.
+/// How long a request keeps trying to reach its primary, as a forwarded request does, and the
+/// interval between the attempts.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
 const ROUTE_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -47,7 +49,7 @@ impl Objects {
     /// Opens the store in the data directory, and starts the node.
     ///
     /// # Errors
-    /// As [`Replica::start`].
+    /// The same errors as [`Replica::start`].
     pub async fn start(options: Options) -> Result<Self, Error> {
         let store = with_timers_that_forget_ids(OnDisk::open(&options).await?);
         let started = Arc::new(OnceLock::new());
@@ -72,7 +74,8 @@ impl Objects {
         self.primary.replica.check_storage()
     }
 
-    /// Serves the partition of `delegation` under it, also while a handover waits.
+    /// Serves the partition of `delegation` under that delegated ownership, even while a handover
+    /// is waiting.
     pub fn lend(&self, delegation: &Arc<Delegation>) -> Loan<'_> {
         self.primary.begin_loan(delegation);
         Loan {
@@ -81,7 +84,8 @@ impl Objects {
         }
     }
 
-    /// Reads `object`. With a `lock`, it first waits until the caller with this id has its turn.
+    /// Reads `object`. If `lock` is given, first waits until the caller with that id holds the
+    /// object's lock.
     ///
     /// # Errors
     /// The primary has not served the request.
@@ -107,8 +111,9 @@ impl Objects {
         }
     }
 
-    /// Applies `change`, and releases the `lock`. Returns `None` if a condition does not hold. A repetition must have the same
-    /// value, unless the caller says that it `is_computed` anew by each attempt.
+    /// Applies `change`, and releases the `lock`. Returns `None` if a condition does not hold. A
+    /// retry with the same request id must have the same value, unless `is_computed` says that each
+    /// attempt computes the value anew.
     ///
     /// # Errors
     /// Only after [`ObjectError::Unknown`] may the change have been written.
@@ -133,8 +138,9 @@ impl Objects {
         Ok(written)
     }
 
-    /// Refuses a `change` that differs from the first one with its request id. If its value `is_computed` from a read,
-    /// only the method is compared: a handler that repeats the same request may compute another timestamp.
+    /// Refuses a `change` that differs from the first change with its request id. If `is_computed`
+    /// says that the value was computed from a read, only the method is compared, because a handler
+    /// that repeats the same request may compute a different timestamp.
     async fn check_repeat(
         &self,
         change: ObjectChange,
@@ -146,7 +152,8 @@ impl Objects {
             | (Ok(Remembered::Value(_)) | Err(ObjectError::Displaced), None) => "method",
             (Ok(Remembered::Value(first)), Some(value)) if !is_computed && first != value => "body",
             (Ok(_) | Err(ObjectError::Displaced), _) => return Ok(()),
-            // Any other error would say that nothing is written.
+            // Any error other than `Unknown` would wrongly tell the caller that nothing was
+            // written.
             (Err(error), _) => return Err(ObjectError::Unknown(error.to_string())),
         };
         Err(ObjectError::OtherRequest(other.to_owned()))
@@ -162,7 +169,8 @@ impl Objects {
             .map(drop)
     }
 
-    /// Extends the locks of these holders, as far as their primaries respond in time.
+    /// Extends the locks of these holders. A lock is not extended if its primary does not respond
+    /// in time.
     pub async fn renew(&self, holders: Vec<(ObjectId, String)>) {
         let mut by_partition = BTreeMap::<_, Vec<_>>::new();
         for holder in holders {
@@ -193,7 +201,8 @@ impl Objects {
         .await
     }
 
-    /// Returns the response to the request whose id is the name in `request`. The `lock` is that of the object `request`.
+    /// Returns the stored response to a request, whose request id is the name part of `request`.
+    /// `lock` refers to the lock of the object `request`.
     ///
     /// # Errors
     /// The primary has not served the request.
@@ -220,7 +229,8 @@ impl Objects {
         }
     }
 
-    /// Keeps the `response` to `request` for as long as a request id, and releases the `lock`.
+    /// Stores the `response` to `request` for as long as request ids are remembered, and releases
+    /// the `lock`.
     ///
     /// # Errors
     /// The response may or may not be kept.
@@ -271,7 +281,7 @@ impl Objects {
         self.apply(partition, op).await.map(|()| true)
     }
 
-    /// Has the primary apply `op`.
+    /// Sends `op` to the primary, which applies it.
     pub(crate) async fn apply(&self, partition: PartitionId, op: Op) -> Result<(), ObjectError> {
         self.send(partition, Request::Apply { op, unlock: None })
             .await
@@ -326,7 +336,7 @@ impl Objects {
         self.cluster().partition(object.key.as_bytes())
     }
 
-    /// Has the primary of `partition` serve `request`, also across a failover.
+    /// Sends `request` to the primary of `partition`, and retries across a failover.
     async fn send(
         &self,
         partition: PartitionId,
@@ -355,8 +365,9 @@ impl Objects {
     }
 }
 
-/// While it exists, the requests for a partition run under the application's ownership. A handover waits for the
-/// application's handlers and for its hook `release`, so these must still reach their objects.
+/// While a loan exists, the requests for its partition run under the ownership that was delegated
+/// to the application. A handover waits for the application's handlers and for its hook `release`,
+/// so these must still reach their objects.
 #[derive(Debug)]
 #[must_use = "dropping it ends the loan, and the locks of the partition"]
 pub struct Loan<'a> {
@@ -365,7 +376,8 @@ pub struct Loan<'a> {
 }
 
 impl Loan<'_> {
-    /// Ends the loan, and gives the locks to the next owner, so that their holders can finish. Returns whether all have arrived.
+    /// Ends the loan, and sends the locks to the next owner, so that their holders can finish.
+    /// Returns whether the next owner has received all locks.
     pub async fn hand_over(self) -> bool {
         let Objects { primary, forwarder } = self.objects;
         let partition = self.partition;

@@ -1,4 +1,5 @@
-//! [`Primary`]: serves the requests for the partitions that this node owns. `objects` sends them here.
+//! [`Primary`]: serves the requests for the partitions that this node owns. `objects` sends them
+//! here.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,10 +18,12 @@ use crate::model::{
 };
 use crate::state::{self, ObjectState, Op, receipts};
 
-/// How long a read waits for its lock. It outlasts one holder that has died.
+/// How long a read waits for its lock. This is long enough to outlast the lock of one holder that
+/// has died.
 pub(crate) const LOCK_TIMEOUT: Duration = LOCK_TTL.saturating_mul(2);
 
-/// The job of a busy partition looks for new alarms at this interval. A write wakes it only for an earlier one.
+/// The job of a busy partition looks for new alarms at this interval. A write wakes the job only
+/// for an alarm that is due sooner than that.
 pub(crate) const ALARM_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -48,7 +51,7 @@ pub(crate) enum Request {
         object: ObjectId,
         request_id: String,
     },
-    /// Reads the response to the request whose id is the name in `request`.
+    /// Reads the stored response to a request, whose request id is the name part of `request`.
     ReadResponse {
         request: ObjectId,
         lock: Option<String>,
@@ -64,7 +67,7 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Returns the lock for which it waits.
+    /// Returns the lock that this request waits for, if any.
     pub(crate) fn awaited_lock(&self) -> Option<(&ObjectId, &str)> {
         match self {
             Self::Read { object, lock, .. }
@@ -96,7 +99,8 @@ pub(crate) struct Primary {
 struct Slot {
     delegation: Mutex<Option<Arc<Delegation>>>,
     locks: Locks,
-    /// Shared by the requests that release a lock. The next owner must not inherit a lock whose release is under way here.
+    /// Each request that releases a lock holds this in shared mode. The next owner must not inherit
+    /// a lock whose release is under way here.
     releasing: RwLock<()>,
     alarms_changed: Notify,
 }
@@ -131,7 +135,7 @@ impl Primary {
         slot.locks.clear(self.replica.cluster().now())
     }
 
-    /// As [`Self::end_loan`], after the writes in progress.
+    /// Like [`Self::end_loan`], but first waits for the writes in progress.
     pub(crate) async fn finish_loan(&self, partition: PartitionId) -> Vec<(ObjectId, String)> {
         let _exclusive = self.slots[partition.index()].releasing.write().await;
         self.end_loan(partition)
@@ -151,7 +155,7 @@ impl Primary {
         )))
     }
 
-    /// Wakes the job that delivers the alarms of `partition`.
+    /// Returns the signal that wakes the job that delivers the alarms of `partition`.
     pub(crate) fn alarms_changed(&self, partition: PartitionId) -> &Notify {
         &self.slots[partition.index()].alarms_changed
     }
@@ -228,7 +232,8 @@ impl Primary {
         }
     }
 
-    /// Runs `reading` once the caller with the id `lock` has its turn, and leaves the lock with it.
+    /// Runs `reading` once the caller with the id `lock` holds the object's lock. The caller keeps
+    /// the lock afterwards.
     async fn after_locking<T>(
         &self,
         partition: PartitionId,

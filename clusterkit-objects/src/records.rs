@@ -1,7 +1,8 @@
-//! The records of a partition, which `state` writes. The manual's page "Storage and wire formats" defines them.
+//! The records of a partition, which `state` writes. The manual's page "Storage and wire formats"
+//! defines them.
 //!
-//! A record's key is its kind, a big-endian time if the kind is an index, and then the object's key, name and any request
-//! id, separated by NUL.
+//! A record's key is its kind, a big-endian time if the kind is an index, and then the object's
+//! key, name and any request id, separated by NUL.
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -19,7 +20,8 @@ pub(crate) const RECEIPT: u8 = b'r';
 pub(crate) const RECEIPT_TIME: u8 = b't';
 /// The index of the alarms that have not failed.
 pub(crate) const ALARM: u8 = b'a';
-/// The index of the alarms that have. It is separate, so that a backlog of retries delays no first attempt.
+/// The index of the alarms that have failed. It is separate, so that a backlog of retries delays no
+/// first attempt.
 pub(crate) const FAILED_ALARM: u8 = b'f';
 /// The indexes of the alarms with strikes.
 pub(crate) const SUSPECT_ALARM: u8 = b's';
@@ -30,12 +32,12 @@ pub(crate) const BASES: u8 = b'h';
 /// The whole key of the [`Count`].
 pub(crate) const COUNT: &[u8] = b"c";
 
-/// What a change with a request id has found and written.
+/// The object as a change with a request id found it, and what that change wrote.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Receipt {
     pub(crate) found: Option<Object>,
     pub(crate) version: Position,
-    /// From feature level 10 on. The value in `found` is then empty.
+    /// Set from feature level 10 on. The value in `found` is then empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) values: Option<ReceiptValues>,
 }
@@ -60,17 +62,19 @@ pub(crate) enum Piece {
     Insert(Bytes),
 }
 
-/// An earlier value of an object, from which its receipts store only their differences.
+/// An earlier value of an object. The object's receipts store only their differences from such a
+/// base.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Base {
     pub(crate) id: String,
     pub(crate) bytes: usize,
-    /// The size of all deltas that refer to it, and the time of the last one.
+    /// The total size of all deltas that refer to this base, and the time of the last delta.
     pub(crate) delta_bytes: usize,
     pub(crate) used_at: UnixMillis,
 }
 
-/// The number of objects in the partition. It is missing until they are counted, and while there are none.
+/// The number of objects in the partition. This record is missing until the objects are counted,
+/// and while there are no objects.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Count {
     pub(crate) objects: u64,

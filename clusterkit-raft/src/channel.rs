@@ -1,8 +1,8 @@
 //! An in-process [`Transport`] for tests, with fault injection.
 //!
-//! Members register their handler under an address. A test can cut the links between addresses, or make
-//! them lose requests or replies. This module uses no clock and no random numbers. The transport over real
-//! sockets is in `clusterkit-http`.
+//! Members register their handler under an address. A test can cut the links between addresses, or
+//! make them lose requests or replies. This module uses no clock and no random numbers. The
+//! transport over real sockets is in `clusterkit-http`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -136,7 +136,8 @@ impl Transport for ChannelTransport {
         }
         let handler = handler.ok_or_else(unreachable)?;
         let answer = handler.handle(&Proof::Plain, kind, body).await;
-        // A long poll may have been waiting since before the cut. It is read-only.
+        // A long poll may have been waiting since before the link was cut. It is read-only, so it
+        // can safely fail as unreachable.
         let is_cut = self.network.lock().faults.get(&link) == Some(&LinkFault::Cut);
         if is_cut && kind == RpcKind::Follow {
             return Err(unreachable());

@@ -1,7 +1,8 @@
 //! The embedded control plane: [`RaftControlPlane`], core's `ControlPlane` on Raft.
 //!
-//! This file opens and stops a member, and bootstraps a cluster. `member/propose.rs` has
-//! proposals and linearizable reads; `membership` reconciles the Raft membership with the nodes of the cluster.
+//! This file opens and stops a member, and bootstraps a cluster. `member/propose.rs` has proposals
+//! and linearizable reads; `membership` reconciles the Raft membership with the nodes of the
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -60,8 +61,8 @@ const RUNTIME_GONE: &str = "this node's async runtime has shut down";
 
 /// The control plane of one node, embedded in its process. Clones share it.
 ///
-/// Call [`shutdown`](ControlPlane::shutdown) before the process ends. Dropping the last clone also stops
-/// the tasks, but does not wait for them.
+/// Call [`shutdown`](ControlPlane::shutdown) before the process ends. Dropping the last clone also
+/// stops the tasks, but does not wait for them.
 #[derive(Clone)]
 pub struct RaftControlPlane {
     inner: Arc<Inner>,
@@ -108,7 +109,8 @@ pub enum InitializeError {
         /// The member that was asked to bootstrap.
         raft_id: RaftId,
     },
-    /// Raft is initialized, but the bootstrap command failed or its outcome is unknown. Initializing again is safe.
+    /// Raft is initialized, but the bootstrap command failed or its outcome is unknown.
+    /// Initializing again is safe.
     #[error("bootstrapping the cluster: {0}")]
     Propose(ProposeError),
 }
@@ -122,9 +124,10 @@ struct MemberRecord {
 }
 
 impl RaftControlPlane {
-    /// Deletes the Raft log, vote and snapshot in `storage`, so that it can be opened as another member,
-    /// in the same cluster or in another one. The [`Identity`](clusterkit_base::storage::Identity) stays. Use this
-    /// for a member that left or that the cluster removed.
+    /// Deletes the Raft log, vote and snapshot in `storage`, so that it can be opened as another
+    /// member, in the same cluster or in another one. The
+    /// [`Identity`](clusterkit_base::storage::Identity) stays. Use this for a member that left or
+    /// that the cluster removed.
     ///
     /// # Errors
     /// [`StorageError`] when the storage fails.
@@ -153,9 +156,9 @@ impl RaftControlPlane {
 
     /// Opens this member on `storage`. It reaches other members over `transport`.
     ///
-    /// An empty storage is assigned to `options.raft_id`. The member then waits until a leader adds it, or
-    /// for [`initialize`](Self::initialize). The caller's server must pass requests from peers to
-    /// [`PeerHandler::handle`].
+    /// An empty storage is assigned to `options.raft_id`. The member then waits until a leader adds
+    /// it, or for [`initialize`](Self::initialize). The caller's server must pass requests from
+    /// peers to [`PeerHandler::handle`].
     ///
     /// # Errors
     /// - [`OpenError::Options`] naming the option;
@@ -173,7 +176,8 @@ impl RaftControlPlane {
         Self::open_boxed(storage, transport, options).await
     }
 
-    /// Without the box, each crate that awaits [`Self::open`] would compile openraft's generic code again.
+    /// Without the box, each crate that awaits [`Self::open`] would compile openraft's generic code
+    /// again.
     #[inline(never)]
     fn open_boxed(
         storage: Arc<dyn Storage>,
@@ -349,7 +353,8 @@ impl RaftControlPlane {
         self.inner.node.options.raft_id
     }
 
-    /// Calls `read` with the latest view. Unlike [`ControlPlane::view`], this touches no shared reference count.
+    /// Calls `read` with the latest view. Unlike [`ControlPlane::view`], this touches no shared
+    /// reference count.
     pub fn read_view<T>(&self, read: impl FnOnce(&View) -> T) -> T {
         self.inner.node.view.read(read)
     }
@@ -360,8 +365,9 @@ impl RaftControlPlane {
         self.inner.node.options.cluster
     }
 
-    /// Waits until this member fails, and returns the reason: its storage failed or reverted, or it could not
-    /// apply a command. Never returns if the member is stopped by [`shutdown`](ControlPlane::shutdown).
+    /// Waits until this member fails, and returns the reason: its storage failed or reverted, or it
+    /// could not apply a command. Never returns if the member is stopped by
+    /// [`shutdown`](ControlPlane::shutdown).
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
@@ -374,31 +380,34 @@ impl RaftControlPlane {
         }
     }
 
-    /// Returns the reason of [`failed`](Self::failed), `None` while this member has not failed.
+    /// Returns the reason that [`failed`](Self::failed) would return, or `None` while this member
+    /// has not failed.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.inner.node.failure()
     }
 
-    /// Reports that this member's storage has reverted to an earlier state. The member [marks](crate::is_reverted)
-    /// its storage and [fails](Self::failed) with `reason`.
+    /// Reports that this member's storage has reverted to an earlier state. The member
+    /// [marks](crate::is_reverted) its storage and [fails](Self::failed) with `reason`.
     pub fn report_reversion(&self, reason: String) {
         self.inner.node.report_reversion(reason);
     }
 
-    /// Calls `observe` with the duration of each durable write to the Raft log. It must not block. Only the first
-    /// registration takes effect.
+    /// Calls `observe` with the duration of each durable write to the Raft log. `observe` must not
+    /// block. Only the first registration takes effect.
     pub fn observe_fsyncs(&self, observe: impl Fn(Duration) + Send + Sync + 'static) {
         let _ = self.inner.writer.monitor().observer.set(Box::new(observe));
     }
 
-    /// Adds the result of `grace` to the timeouts by which this member judges its peers: see
-    /// [`LocalHealth`](clusterkit_core::detector::LocalHealth). It must not block. Only the first call has an effect.
+    /// Adds the result of `grace` to the timeouts after which this member suspects its peers: see
+    /// [`LocalHealth`](clusterkit_core::detector::LocalHealth). `grace` must not block. Only the
+    /// first call has an effect.
     pub fn set_grace(&self, grace: impl Fn() -> Duration + Send + Sync + 'static) {
         let _ = self.inner.node.grace.source.set(Box::new(grace));
     }
 
-    /// Waits until the disk is stalled, or, with `false`, until it is not: see [`Storage::progress`].
+    /// Waits until the disk is stalled or, if `is_stalled` is false, until it is not stalled. See
+    /// [`Storage::progress`].
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
@@ -408,7 +417,8 @@ impl RaftControlPlane {
         let _ = stalled.wait_for(|now| *now == is_stalled).await;
     }
 
-    /// Takes the hint that `leader` is dead: if it stays silent, this voter campaigns before its election timeout.
+    /// Tells this member that `leader` is probably dead. If the leader stays silent, this voter
+    /// campaigns before its election timeout.
     pub async fn suspect_leader(&self, leader: RaftId) {
         self.inner.node.campaign_early(leader).await;
     }
@@ -595,8 +605,9 @@ impl ControlPlane for RaftControlPlane {
 }
 
 impl RaftControlPlane {
-    /// Runs `work` on the runtime on which the control plane was opened. Otherwise a caller whose own runtime
-    /// is blocked could block connections that the members need. Returns `None` if that runtime has ended.
+    /// Runs `work` on the runtime on which the control plane was opened. Otherwise a caller whose
+    /// own runtime is blocked could block connections that the members need. Returns `None` if that
+    /// runtime has ended.
     async fn at_home<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

@@ -15,11 +15,12 @@ use crate::rpc::peers::Peers;
 use crate::types::{CommandBytes, LogId, TypeConfig};
 
 impl Local {
-    /// Handles a request from a peer. Only kinds for which [`RpcKind::is_raft`] returns `true` are accepted.
+    /// Handles a request from a peer. Only kinds for which [`RpcKind::is_raft`] returns `true` are
+    /// accepted.
     ///
     /// # Errors
-    /// - [`PeerError::Refused`] if the sender belongs to another cluster, has left or has lost its disk,
-    ///   or if the request is for another member;
+    /// - [`PeerError::Refused`] if the sender belongs to another cluster, has left or has lost its
+    ///   disk, or if the request is for another member;
     /// - [`PeerError::Malformed`] if this member cannot read the kind or the body;
     /// - [`PeerError::Unavailable`] if this member has stopped.
     ///
@@ -34,8 +35,8 @@ impl Local {
         let raft = &self.raft;
         let peers = &self.peers;
         // A node that was removed from the cluster state remains a Raft member until the leader
-        // removes it there. Until then this member accepts its requests: the removed node may be that
-        // leader, or its vote may be needed to commit the change.
+        // removes it there. Until then this member accepts its requests: the removed node may be
+        // that leader, or its vote may be needed to commit the change.
         let takes_part = |id: RaftId| {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -113,8 +114,9 @@ impl Local {
                 self.piggyback.note_forwarded();
                 Peers::respond(kind, &self.read_index_within(REQUEST_TIMEOUT).await)
             }
-            // In an unsecured cluster a removed node may follow too, and so learns that it was removed. A secured
-            // cluster rejects it earlier, and tells it in the responses to its heartbeats.
+            // In an unsecured cluster a removed node may follow the log too, and so learns that it
+            // was removed. A secured cluster rejects such a request before it gets here, and tells
+            // the node about its removal in the responses to its heartbeats.
             RpcKind::Follow => {
                 let (from, request): (_, FollowRequest) =
                     peers.receive(kind, proof, &body, |_| true)?;

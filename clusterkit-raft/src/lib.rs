@@ -1,11 +1,12 @@
 //! The embedded control plane of ClusterKit: Raft with its own storage, behind core's traits.
 //!
-//! **This crate is internal, and any release may change it.** Its API is the conformance suites for a storage in
-//! [`testing`], and [`storage`], which `clusterkit` re-exports.
+//! **This crate is internal, and any release may change it.** Its API is the conformance suites for
+//! a storage in [`testing`], and [`storage`], which `clusterkit` re-exports.
 //!
-//! [`RaftControlPlane`] is the main type, built on openraft. The members use it to agree on a durable log
-//! of commands, on the state that these commands produce, and on a leader. Storage and transport are
-//! traits of `clusterkit-base`. This crate has an on-disk storage and an in-process transport; the HTTP transport is in `clusterkit-http`.
+//! [`RaftControlPlane`] is the main type, built on openraft. The members use it to agree on a
+//! durable log of commands, on the state that these commands produce, and on a leader. Storage and
+//! transport are traits of `clusterkit-base`. This crate has an on-disk storage and an in-process
+//! transport; the HTTP transport is in `clusterkit-http`.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -32,8 +33,8 @@
 //!
 //! This crate does not decide where data is placed or which nodes are down (core does). It does not
 //! speak HTTP, admit nodes or detect failures (the embedding crate proposes commands for that). It
-//! recovers from a permanent loss of quorum only on an operator's order ([`order_recovery`]), and it
-//! rejects a member that returns with an empty disk under its old id.
+//! recovers from a permanent loss of quorum only on an operator's order ([`order_recovery`]), and
+//! it rejects a member that returns with an empty disk under its old id.
 //!
 //! The manual, which these pages cite, is in the repository.
 

@@ -1,9 +1,11 @@
-//! Reconciles the Raft membership with the nodes of the cluster, and transfers leadership. Runs only on the leader.
+//! Reconciles the Raft membership with the nodes of the cluster, and transfers leadership. Runs
+//! only on the leader.
 //!
 //! Commands admit and remove nodes. This loop then adds nodes as learners while there is room
-//! ([`choose_standbys`]), promotes some of them to voters ([`choose_voters`]), updates addresses, and removes
-//! members whose node was removed. It makes one change at a time, conditional on the membership that it was
-//! computed from. Nodes outside the Raft membership are observers (see `observer`).
+//! ([`choose_standbys`]), promotes some of them to voters ([`choose_voters`]), updates addresses,
+//! and removes members whose node was removed. It makes one change at a time, conditional on the
+//! membership that it was computed from. Nodes outside the Raft membership are observers (see
+//! `observer`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +27,8 @@ use tokio::time::Instant;
 use crate::member::shared::Local;
 use crate::types::{LogId, TypeConfig};
 
-/// Longest time between two checks. A member that becomes unreachable, for example, does not cause a new view.
+/// Longest time between two checks. A member that becomes unreachable, for example, does not cause
+/// a new view.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Shortest time between two checks, so that a busy log does not cause constant checks.
@@ -49,7 +52,8 @@ pub(crate) async fn reconcile(local: Arc<Local>) {
     let mut tenure: Option<Tenure> = None;
     loop {
         let mut has_no_vote = false;
-        // An observer with a higher term does not follow this leader, and Raft never hears of that term.
+        // An observer with a higher term does not follow this leader, and Raft never hears of that
+        // term.
         let mut has_low_term = false;
         let change = {
             let view = Arc::clone(&views.borrow_and_update());
@@ -115,8 +119,9 @@ impl Tenure {
 
 /// Returns whether this leader is a learner, while no change is in progress.
 ///
-/// This happens in two cases: the leader was elected during a change that took its vote, and completed that
-/// change; or it took its own vote in order to hand over, and the handover failed.
+/// This happens in two cases. Either the leader was elected during a change that demoted it to a
+/// learner, and completed that change. Or it demoted itself in order to hand over, and the handover
+/// failed.
 fn leads_without_a_vote(local: &Local, metrics: &Metrics) -> bool {
     let this = local.options.raft_id.0;
     let effective = &metrics.membership_config;
@@ -130,8 +135,8 @@ async fn change_membership(local: &Local, change: Change, based_on: Option<LogId
     let precondition = Precondition::LastMembershipLogId {
         last_membership_log_id: based_on,
     };
-    // `true`: a demoted voter is retained as a learner. Its node still belongs to the
-    // cluster, and it may be this leader. Members whose node was removed are removed in a separate change.
+    // `true`: a demoted voter is retained as a learner. Its node still belongs to the cluster, and
+    // it may be this leader. Members whose node was removed are removed in a separate change.
     let changed = local
         .raft
         .change_membership_if(change, true, [precondition]);
@@ -145,14 +150,16 @@ async fn change_membership(local: &Local, change: Change, based_on: Option<LogId
     }
 }
 
-/// Returns the next change that is needed, `None` if the membership is right or a change is in progress.
+/// Returns the next change that is needed, `None` if the membership is right or a change is in
+/// progress.
 fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -> Option<Change> {
     let effective = &metrics.membership_config;
     if metrics.committed_membership_config.log_id() != effective.log_id() {
         return None;
     }
     let membership = effective.membership();
-    // A leader that was removed from the membership leads until its removal is committed, but changes nothing.
+    // A leader that was removed from the membership leads until its removal is committed, but
+    // changes nothing.
     membership.get_node(&local.options.raft_id.0)?;
     if membership.get_joint_config().len() > 1 {
         // An earlier leader stopped in joint consensus. An empty change completes it.
@@ -203,15 +210,16 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
         })
         .copied()
         .collect_tree();
-    // A removed member receives no more messages. If it is running, it waits for a heartbeat that tells it
-    // that its vote is gone. So the leader sends a few heartbeats before it removes the member.
+    // A removed member receives no more messages. If it is running, it waits for a heartbeat that
+    // tells it that its vote is gone. So the leader sends a few heartbeats before it removes the
+    // member.
     let told = clock::now().saturating_duration_since(tenure.unchanged_since)
         >= local.options.heartbeat * FAREWELL_HEARTBEATS;
     if !gone.is_empty() && told {
         return Some(ChangeMembers::RemoveNodes(gone));
     }
-    // It is safe to change the address of a member: a process at the new address refuses Raft requests
-    // unless it is this member, on its own disk.
+    // It is safe to change the address of a member: a process at the new address refuses Raft
+    // requests unless it is this member, on its own disk.
     let moved: BTreeMap<u64, BasicNode> = wanted
         .into_iter()
         .filter(|(id, node)| known.get(id).is_some_and(|known| *known != node))
@@ -219,7 +227,8 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
     (!moved.is_empty()).then_some(ChangeMembers::SetNodes(moved))
 }
 
-/// Returns how many entries the member `id` has not acknowledged, `None` if it has acknowledged none.
+/// Returns how many entries the member `id` has not acknowledged, `None` if it has acknowledged
+/// none.
 fn lag(metrics: &Metrics, id: RaftId) -> Option<u64> {
     let matched = metrics.replication.as_ref()?.get(&id.0)?.as_ref()?;
     Some(metrics.last_log_index?.saturating_sub(matched.index()))
@@ -234,8 +243,8 @@ fn standbys(
     tenure: &Tenure,
 ) -> BTreeSet<RaftId> {
     let membership = metrics.membership_config.membership();
-    // After a change of the membership or of the leader, members need time to respond. Until then, members
-    // that have not responded count as alive.
+    // After a change of the membership or of the leader, members need time to respond. Until then,
+    // members that have not responded count as alive.
     let settled = clock::now().saturating_duration_since(tenure.unchanged_since)
         >= local.options.member_timeout;
     let domain = view.state.failure_domains();
@@ -283,7 +292,8 @@ fn candidates(
 ) -> Vec<VoterCandidate> {
     let this = local.options.raft_id;
     let timeout = local.options.member_timeout + local.grace.get();
-    // A new leader has no responses yet. Until the members have had time to respond, voters count as alive.
+    // A new leader has no responses yet. Until the members have had time to respond, voters count
+    // as alive.
     let settled = clock::now().saturating_duration_since(leading_since) >= timeout;
     let membership = metrics.membership_config.membership();
     let members = view
@@ -299,7 +309,8 @@ fn candidates(
                 Some(ago) => ago < timeout,
                 None => voter && !settled,
             };
-            // A member that is stopping would take its new vote down with it.
+            // A member that is stopping is not promoted, because the new voter would disappear at
+            // once.
             let may_get_vote = voter || !view.state.is_stopping(id);
             VoterCandidate {
                 id,
@@ -313,13 +324,13 @@ fn candidates(
         .collect()
 }
 
-/// Transfers leadership to the voter with the most complete log. If there is no other voter, promotes a standby
-/// first.
+/// Transfers leadership to the voter with the most complete log. If there is no other voter,
+/// promotes a standby first.
 ///
-/// A member that has just joined may not have responded yet. So if the cluster has other live nodes, this
-/// function searches for a successor for a while before it fails. A standby must be live and must have
-/// responded since the call began: joint consensus needs its disk, and if that disk is lost, the cluster
-/// is lost.
+/// A member that has just joined may not have responded yet. So if the cluster has other live
+/// nodes, this function searches for a successor for a while before it fails. A standby must be
+/// live and must have responded since the call began: joint consensus needs its disk, and if that
+/// disk is lost, the cluster is lost.
 pub(crate) async fn hand_over(local: &Local, preferred: &[RaftId]) -> Result<(), ProposeError> {
     let this = local.options.raft_id;
     let begun = clock::now();
@@ -338,8 +349,8 @@ pub(crate) async fn hand_over(local: &Local, preferred: &[RaftId]) -> Result<(),
             let is_changing = membership.get_joint_config().len() > 1;
             (successor(local, &metrics, preferred, begun), is_changing)
         };
-        // In joint consensus, a new leader also needs a quorum of the old voters. This
-        // member may be the only old voter and may be about to stop. So the change must be completed first.
+        // In joint consensus, a new leader also needs a quorum of the old voters. This member may
+        // be the only old voter and may be about to stop. So the change must be completed first.
         if is_changing {
             if clock::now() >= deadline {
                 return Err(unfinished(String::from(
@@ -399,8 +410,8 @@ pub(crate) async fn hand_over(local: &Local, preferred: &[RaftId]) -> Result<(),
 
 /// Returns the members to which `this` could transfer leadership, including unreachable ones.
 ///
-/// These are the other voters. If there are none, these are the learners; [`hand_over`] then promotes
-/// one of them first.
+/// These are the other voters. If there are none, these are the learners; [`hand_over`] then
+/// promotes one of them first.
 pub(crate) fn successors(metrics: &Metrics, this: RaftId) -> Vec<RaftId> {
     let membership = metrics.membership_config.membership();
     let others = |ids: &mut dyn Iterator<Item = u64>| -> Vec<RaftId> {
@@ -415,8 +426,9 @@ pub(crate) fn successors(metrics: &Metrics, this: RaftId) -> Vec<RaftId> {
 
 /// Returns the best successor among the live members, and whether it is a voter.
 ///
-/// Order of preference: voters, then members that responded recently, then `preferred` members, then the
-/// member with the most complete log. A standby is considered only if it has responded since `begun`.
+/// Order of preference: voters, then members that responded recently, then `preferred` members,
+/// then the member with the most complete log. A standby is considered only if it has responded
+/// since `begun`.
 fn successor(
     local: &Local,
     metrics: &Metrics,

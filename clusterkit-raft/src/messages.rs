@@ -1,4 +1,5 @@
-//! The RPC messages that openraft does not define, or defines with other fields. `frames` encodes them.
+//! The RPC messages that openraft does not define, or defines with other fields. `frames` encodes
+//! them.
 
 use clusterkit_core::command::{Applied, Rejected};
 use openraft::raft::{AppendError, AppendResult, VoteRequest};
@@ -10,9 +11,9 @@ use crate::types::{Entry, LogId, Snapshot, TypeConfig, Vote};
 pub(crate) enum AppendResponse {
     /// All entries are durable.
     Success,
-    /// The entries up to this one are durable.
+    /// The entries up to the given log id are durable.
     PartialSuccess(Option<LogId>),
-    /// The log lacks the entry that precedes those of the request.
+    /// The log lacks the entry that precedes the entries of the request.
     Conflict,
     HigherVote(Vote),
 }
@@ -28,7 +29,8 @@ impl AppendResponse {
         }
     }
 
-    /// Returns the result of a request for the entries after `prev` up to `last`, or `None` if it cannot have this response.
+    /// Converts this response to the result of a request for the entries after `prev` up to `last`.
+    /// Returns `None` if this is not a possible response to that request.
     pub(crate) fn result(
         self,
         prev: Option<LogId>,
@@ -45,7 +47,8 @@ impl AppendResponse {
     }
 }
 
-/// A request for a vote or a pre-vote. Unlike openraft's, it does not name the leader that transfers its leadership.
+/// A request for a vote or a pre-vote. Unlike openraft's, it does not name the leader that
+/// transfers its leadership.
 #[derive(Debug)]
 pub(crate) struct VoteMessage {
     pub(crate) vote: Vote,
@@ -64,8 +67,9 @@ impl VoteMessage {
 
     /// Returns the request for a voter whose own vote is `ours`.
     ///
-    /// A successor campaigns in the term after its leader's, and a term has one leader. So a transfer ends the lease of the
-    /// leader of that term, and of no other.
+    /// A successor campaigns in the term after its leader's term, and each term has only one
+    /// leader. So a transfer ends only the lease of that preceding term's leader, and no other
+    /// lease.
     pub(crate) fn request(&self, ours: Vote) -> VoteRequest<TypeConfig> {
         let is_next_term = self.vote.leader_id.term.checked_sub(1) == Some(ours.leader_id.term);
         VoteRequest {
@@ -116,7 +120,8 @@ pub(crate) struct FollowRequest {
 /// The response to a [`FollowRequest`]. It has no entries if the poll expired.
 #[derive(Debug)]
 pub(crate) struct FollowAnswer {
-    /// The vote of the leader that the responder follows. Without a leader, the response has no entries.
+    /// The vote of the leader that the responder follows. Without a leader, the response has no
+    /// entries.
     pub(crate) vote: Option<Vote>,
     /// The last entry that the responder has applied.
     pub(crate) committed: Option<LogId>,

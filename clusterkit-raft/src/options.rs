@@ -1,7 +1,7 @@
 //! The options of one member of the control plane.
 //!
-//! These options are local to one node, but all nodes should use similar timeouts. The settings that all
-//! nodes of a cluster share are replicated ([`clusterkit_core::config::ClusterConfig`]).
+//! These options are local to one node, but all nodes should use similar timeouts. The settings
+//! that all nodes of a cluster share are replicated ([`clusterkit_core::config::ClusterConfig`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,8 @@ pub const STANDBYS_MAX: u32 = 2;
 /// Timeout of one request to a peer.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Timeout of a request whose response waits for the disk of the peer: an fsync that is running, and its own.
+/// Timeout of a request whose response waits for the disk of the peer: for an fsync that is already
+/// running, and then for the request's own fsync.
 pub(crate) const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for sending a whole snapshot.
@@ -30,10 +31,11 @@ pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct RaftOptions {
     /// The cluster that this member belongs to. It refuses requests from other clusters.
     pub cluster: ClusterId,
-    /// The id of this member: [`RaftId::BOOTSTRAP`] for the first one, for others the id from their join
-    /// response.
+    /// The id of this member: [`RaftId::BOOTSTRAP`] for the first one, for others the id from their
+    /// join response.
     pub raft_id: RaftId,
-    /// The id of the data directory. Other members refuse a member that lost its disk and uses its old id.
+    /// The id of the data directory. Other members refuse a member that lost its disk and uses its
+    /// old id.
     pub disk: DiskId,
     /// The address, `host:port`, at which other members reach this one.
     pub address: String,
@@ -41,43 +43,46 @@ pub struct RaftOptions {
     /// `election_min`, the leader changes too often on a loaded machine. Very short values cost
     /// messages.
     pub heartbeat: Duration,
-    /// Shortest time without a heartbeat after which a voter starts an election. Default 300 ms. Must be
-    /// more than `heartbeat` plus half of `election_max`. The part above half of `election_max` is the
-    /// time until a pre-vote is repeated; a slow disk extends elections by itself. Short values replace a failed leader
-    /// sooner, but also replace a healthy leader on a loaded machine.
+    /// Shortest time without a heartbeat after which a voter starts an election. Default 300 ms.
+    /// Must be more than `heartbeat` plus half of `election_max`. The amount by which it exceeds
+    /// half of `election_max` is the time until a pre-vote is repeated. On a slow disk, elections
+    /// back off automatically. Short values replace a failed leader sooner, but also replace a
+    /// healthy leader on a loaded machine.
     pub election_min: Duration,
-    /// Longest time without a heartbeat after which a voter starts an election. Default 360 ms; must be
-    /// more than `election_min`. If both values are close, voters start elections at the same moment and
-    /// no candidate wins. For half of this time after a heartbeat, a voter rejects other candidates.
+    /// Longest time without a heartbeat after which a voter starts an election. Default 360 ms;
+    /// must be more than `election_min`. If both values are close, voters start elections at the
+    /// same moment and no candidate wins. For half of this time after a heartbeat, a voter rejects
+    /// other candidates.
     pub election_max: Duration,
     /// Timeout of one proposal, retries included. Default 5 s. With short values, proposals
     /// report unknown outcomes during an election.
     pub propose_timeout: Duration,
-    /// Number of Raft log entries between two snapshots. Default 5,000. Small values cost disk traffic,
-    /// large values cost memory and time at start. Large entries cause a snapshot sooner.
+    /// Number of Raft log entries between two snapshots. Default 5,000. Small values cost disk
+    /// traffic, large values cost memory and time at start. Large entries cause a snapshot sooner.
     pub snapshot_every: u64,
-    /// Number of Raft log entries retained behind a snapshot, for members that lag. Default 1,000; at most
-    /// 4 MiB of them are kept.
+    /// Number of Raft log entries retained behind a snapshot, for members that lag. Default 1,000;
+    /// at most 4 MiB of them are kept.
     pub log_kept: u64,
     /// Largest number of voters: 1, 3, 5 or 7. Default 5. More voters survive more failures, but
     /// every commit waits for more disks.
     pub max_voters: u32,
-    /// Largest number of standbys: Raft learners, which replace voters that fail. Default 2, at least 1, at
-    /// most [`STANDBYS_MAX`]. All further nodes are observers: they pull committed entries from other nodes,
-    /// which costs the leader nothing.
+    /// Largest number of standbys: Raft learners, which replace voters that fail. Default 2, at
+    /// least 1, at most [`STANDBYS_MAX`]. All further nodes are observers: they pull committed
+    /// entries from other nodes, which costs the leader nothing.
     pub standbys: u32,
-    /// How long a member may be unreachable before the leader replaces it as a voter. Default 3 s. It is also
-    /// an observer's initial backoff from a source that failed.
+    /// How long a member may be unreachable before the leader replaces it as a voter. Default 3 s.
+    /// It is also an observer's initial backoff from a source that failed.
     pub member_timeout: Duration,
-    /// Addresses, `host:port`, from which this node pulls the Raft log while it knows no other node. Default
-    /// none: then the node receives the log only if the leader adds it as a member, and an observer
-    /// receives nothing.
+    /// Addresses, `host:port`, from which this node pulls the Raft log while it knows no other
+    /// node. Default none: then the node receives the log only if the leader adds it as a member,
+    /// and an observer receives nothing.
     pub seeds: Vec<String>,
     /// Where this member writes to disk. Default: on its own thread.
     pub execution: Execution,
     /// The source of wall-clock time. Default: the system clock.
     pub wall_clock: Arc<dyn WallClock>,
-    /// The function for the topologies of a cluster with this custom hash. Default none.
+    /// The hash function that topologies use if the cluster is configured with this custom hash.
+    /// Default none.
     pub key_hasher: Option<CustomHash>,
 }
 
@@ -153,8 +158,8 @@ impl RaftOptions {
         Ok(())
     }
 
-    /// Returns the longest and the shortest election timeout for openraft. It counts them from the end of
-    /// the leader's lease, and that lease is as long as the longest timeout.
+    /// Returns the longest and the shortest election timeout for openraft. It counts them from the
+    /// end of the leader's lease, and that lease is as long as the longest timeout.
     pub(crate) fn election_timeouts(&self) -> (Duration, Duration) {
         let lease = self.election_max / 2;
         (lease, self.election_min.saturating_sub(lease))
@@ -173,16 +178,18 @@ impl RaftOptions {
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_every),
             // `member/compaction.rs` purges the log, because openraft counts only entries.
             max_in_snapshot_log_to_keep: u64::MAX,
-            // `rpc/network.rs` handles a member that has lost entries. If it misses one, the leader must not panic.
+            // `rpc/network.rs` handles a member that has lost entries. If that code misses such a
+            // member, the leader must not panic.
             allow_log_reversion: Some(true),
             replication_lag_threshold: self.snapshot_every + self.log_kept + 1,
             max_payload_entries: 1_024,
             enable_pre_vote: Some(true),
-            // A restarted leader does not know which entries are committed, and it may not serve reads
-            // before it has committed an entry of a new term. It must win an election first.
+            // A restarted leader does not know which entries are committed, and it may not serve
+            // reads before it has committed an entry of a new term. It must win an election first.
             enable_leader_restore: Some(false),
             removed_leader_step_down: openraft::StepDownPolicy::After(millis(self.heartbeat)),
-            // At most 500 ms between attempts: the leader reaches a member that returns within this time.
+            // At most 500 ms between attempts: the leader reaches a member that returns within this
+            // time.
             backoff: Some(String::from("20ms 40ms ...500ms")),
             ..openraft::Config::default()
         }

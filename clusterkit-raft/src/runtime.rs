@@ -1,10 +1,10 @@
 //! openraft's async runtime: tokio, with another random generator and longer timeouts.
 //!
-//! openraft randomises the election timeout. The numbers need not be secret, so they come from the thread's
-//! `fastrand` generator, which a simulation can seed.
+//! openraft randomises the election timeout. The numbers need not be secret, so they come from the
+//! thread's `fastrand` generator, which a simulation can seed.
 //!
-//! openraft counts a heartbeat as failed after one heartbeat interval, which is too short on a busy machine. So its
-//! timeouts are raised here, and `rpc/network.rs` sets the timeout of each request.
+//! openraft counts a heartbeat as failed after one heartbeat interval, which is too short on a busy
+//! machine. So its timeouts are raised here, and `rpc/network.rs` sets the timeout of each request.
 
 use std::future::Future;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use crate::log::writer::Writer;
 use crate::member::shared::Local;
 use crate::recovery::reversion;
 
-/// Runs until this member has failed. A shutdown cancels it before it stops Raft.
+/// Runs until this member has failed. A shutdown cancels this task before stopping Raft.
 pub(crate) async fn supervise(local: Arc<Local>, writer: Writer) {
     let mut reverted = local.reverted.subscribe();
     let found = async { reverted.wait_for(Option::is_some).await.ok()?.clone() };
@@ -31,7 +31,8 @@ pub(crate) async fn supervise(local: Arc<Local>, writer: Writer) {
     fail(&local, &reason);
 }
 
-/// Runs a long-lived `task` of this member. Without it, the member must not keep leading or voting.
+/// Runs a long-lived `task` of this member, and fails the member if the task panics. The member
+/// must not keep leading or voting without that task.
 pub(crate) async fn fail_on_panic(local: Arc<Local>, task: BoxFuture<'static, ()>) {
     if AssertUnwindSafe(task).catch_unwind().await.is_err() {
         fail(&local, "a task of Raft has panicked");

@@ -1,7 +1,8 @@
 //! The conformance suites for an implementation of [`Storage`].
 //!
-//! Run [`check_storage`] and [`check_raft_storage`] on your own storage in a test. Both built-in implementations pass
-//! them. The suites find violations of the contract, but not the loss of unsynced writes, which needs a simulated disk.
+//! Run [`check_storage`] and [`check_raft_storage`] on your own storage in a test. Both built-in
+//! implementations pass them. The suites find violations of the contract, but not the loss of
+//! unsynced writes, which needs a simulated disk.
 
 use std::path::PathBuf;
 use std::sync::Arc;

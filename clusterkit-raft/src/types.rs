@@ -1,7 +1,7 @@
 //! openraft's type parameters, and short names for its types.
 //!
-//! All of them are private to this crate. A command is encoded once and then travels as these bytes.
-//! So the cache, replication and forwarding neither copy nor encode it again.
+//! All of them are private to this crate. A command is encoded once and then travels as these
+//! bytes. So the cache, replication and forwarding neither copy nor encode it again.
 
 use std::fmt;
 

@@ -1,7 +1,9 @@
-//! A replicated cache whose entries expire. It shows how a state machine uses timers without reading a clock.
+//! A replicated cache whose entries expire. It shows how a state machine uses timers without
+//! reading a clock.
 //!
-//! `curl -X PUT '127.0.0.1:28001/cache/price?seconds=60' -d 12.50` keeps the value for a minute, and
-//! `curl 127.0.0.1:28001/cache/price` returns it. Any node accepts a request, and forwards it to the owner of the key.
+//! `curl -X PUT '127.0.0.1:28001/cache/price?seconds=60' -d
+//! 12.50` keeps the value for a minute, and `curl 127.0.0.1:28001/cache/price` returns it. Any node
+//! accepts a request, and forwards it to the owner of the key.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! Ordered queues with at-least-once delivery, each consumed by one node at a time.
 //!
-//! `curl 127.0.0.1:28001/queues/mail -d 'a message'` adds a message. The node that owns the queue handles it: this
-//! example appends it to the file `handled`. After a failover, the new owner continues with the message that was not
-//! marked as done, so that one may be handled twice.
+//! `curl 127.0.0.1:28001/queues/mail -d 'a message'` adds a message. The node that owns the queue
+//! handles it: this example appends it to the file `handled`. After a failover, the new owner
+//! continues with the message that was not marked as done, so that message may be handled twice.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;

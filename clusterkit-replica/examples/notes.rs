@@ -1,4 +1,5 @@
-//! A replicated service that stores notes by name: the example of "Your own HTTP routes" in the manual.
+//! A replicated service that stores notes by name: the example of "Your own HTTP routes" in the
+//! manual.
 
 use std::collections::BTreeMap;
 

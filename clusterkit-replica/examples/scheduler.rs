@@ -1,7 +1,8 @@
 //! A scheduler for periodic jobs. No job runs on two nodes at once.
 //!
-//! `curl -X PUT '127.0.0.1:28001/jobs/report?every=1000'` adds the job `report`, which runs every 1,000 ms. Each node
-//! runs the jobs of the partitions that it owns. When it stops or fails, other nodes take over.
+//! `curl -X PUT '127.0.0.1:28001/jobs/report?every=1000'` adds the job `report`, which runs every
+//! 1,000 ms. Each node runs the jobs of the partitions that it owns. When it stops or fails, other
+//! nodes take over.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -109,7 +110,8 @@ pub(crate) async fn run_jobs<W: Future<Output = ()>>(
     Ok(())
 }
 
-/// The work of a job. Its file lock, which all nodes share, only demonstrates that no other node runs the same job.
+/// The work of a job. Its file lock, which all nodes share, only demonstrates that no other node
+/// runs the same job.
 #[allow(
     clippy::print_stdout,
     reason = "the output is the work of this example"

@@ -1,11 +1,13 @@
-//! Seat reservations: conditional writes, request ids, timers, and a background job that runs on one node at a time.
+//! Seat reservations: conditional writes, request ids, timers, and a background job that runs on
+//! one node at a time.
 //!
 //! - `curl -X PUT 127.0.0.1:28001/events/gala/seats/1 -d Ada` reserves a seat.
 //! - `curl -X POST 127.0.0.1:28001/events/gala/seats/1/paid` pays for it.
 //! - `curl -X POST 127.0.0.1:28001/events/gala/waiting -d Bob` joins the waiting list.
 //! - `curl 127.0.0.1:28001/events/gala` shows all seats.
 //!
-//! A seat that is not paid within a minute becomes free, and the node that owns the event calls the next waiting guest.
+//! A seat that is not paid within a minute becomes free, and the node that owns the event calls the
+//! next waiting guest.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -121,7 +123,8 @@ async fn call_guests(events: OwnedPartition<InMemory<Events>>) -> Result<(), Err
     while !events.is_releasing() {
         match events.read(next_call).await? {
             Some((number, call)) => {
-                // At least once: if this node is killed between the call and the write, the next owner calls again.
+                // At least once: if this node is killed between the call and the write, the next
+                // owner calls again.
                 tracing::info!("{call}");
                 events.write(Op::Called(number)).await?;
             }

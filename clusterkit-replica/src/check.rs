@@ -15,7 +15,7 @@ use crate::store::internals;
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError};
 use clusterkit_core::collections::CollectTree as _;
 
-/// The partition under test, and one that must not change with it.
+/// The partition under test, and another partition that must not change with it.
 const TESTED: PartitionId = PartitionId(1);
 const OTHER: PartitionId = PartitionId(10);
 
@@ -27,17 +27,21 @@ const PAGES_MAX: usize = 1 << 20;
 #[error("the store breaks the rule `{rule}`: {detail}")]
 #[non_exhaustive]
 pub struct StoreDefect {
-    /// The rule: `open`, `operations`, `failure`, `upgrade`, `determinism`, `isolation`, `snapshot`, `kept`, `clear` or `retain`.
+    /// The rule: `open`, `operations`, `failure`, `upgrade`, `determinism`, `isolation`,
+    /// `snapshot`, `kept`, `clear` or `retain`.
     pub rule: &'static str,
     /// What was expected, and what was found.
     pub detail: String,
 }
 
-/// Tests a [`Store`] for what a small cluster never asks of it. Call it from a test: it blocks.
+/// Tests a [`Store`] for the requirements that a small cluster never exercises. Call it from a
+/// test, because it blocks.
 ///
-/// - `open` returns the store with the given name, which is fit for a file name: an empty one the first time. A durable
-///   store is opened again after it was dropped, and must then find its files.
-/// - `operations` are applied in order. Use at least two, of every kind, that leave data behind.
+/// - `open` returns the store with the given name, which is valid as a file name. The first time,
+///   it must return an empty store. A durable store is opened again after it was dropped, and must
+///   then find its files.
+/// - `operations` are applied in order. Use at least two, include every kind of operation, and make
+///   sure that they leave data behind.
 /// - `observe` returns all data of a partition, in a form that is equal for equal data.
 ///
 /// | rule | what is checked |
@@ -51,7 +55,7 @@ pub struct StoreDefect {
 /// | `clear` | data and position are gone, also from a reopened store, and the partition behaves like a new one |
 /// | `retain` | if the store can split a snapshot: each key goes to exactly one of two parts, and a part with all keys has all data |
 ///
-/// It cannot cut the power, so it does not notice a missing fsync.
+/// The test cannot cut the power, so it does not notice a missing fsync.
 ///
 /// # Examples
 /// ```
@@ -124,7 +128,7 @@ struct Check<'a, S: Store, V> {
     operations: Vec<Option<Vec<u8>>>,
     /// The result of each operation in the first store. The upgrade has none.
     answers: Vec<Option<S::Answer>>,
-    /// Its data after each number of operations, from 0 on.
+    /// The data of the first store after each number of operations, from 0 on.
     states: Vec<V>,
 }
 
@@ -146,7 +150,7 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
         }))
     }
 
-    /// Applies the operation that follows `count` others by itself.
+    /// Applies the operation that follows `count` others, on its own and not in a batch.
     fn apply(
         &self,
         store: &S,
@@ -182,7 +186,8 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
         equal(rule, what, &found, &self.states[count])
     }
 
-    /// Applies the operations after `from` up to `to` in one batch, and checks their results and the data.
+    /// Applies the operations after `from` up to `to` in one batch, and checks their results and
+    /// the data.
     fn advance(
         &self,
         rule: &'static str,
@@ -321,7 +326,8 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
         let count = self.operations.len();
         self.advance("determinism", &store, 0, count)?;
         let pages = read_pages(store.snapshot(TESTED), PAGE_BYTES)?;
-        // Returns the pages of the keys that `belongs` chooses, and all keys that it was asked about.
+        // Returns the pages of the keys that `belongs` chooses, and all keys that it was asked
+        // about.
         let split = |pages: &[Bytes], belongs: &dyn Fn(&[u8]) -> bool| {
             let keys = RefCell::new(BTreeSet::new());
             let noting = |key: &[u8]| {
@@ -334,7 +340,7 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
             let kept: Vec<Bytes> = kept.collect::<Result<_, _>>()?;
             Ok((kept, keys.into_inner()))
         };
-        // The default refuses.
+        // The default implementation of `retain_keys` fails, because splitting is optional.
         let Ok((whole, keys)) = split(&pages, &|_| true) else {
             return Ok(());
         };
@@ -396,7 +402,8 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
                     &store.kept(OTHER),
                     &None,
                 )?;
-                // A node replays the rest. Data that `observe` does not show must have survived too.
+                // A node replays the remaining operations. Their results show whether data that
+                // `observe` does not show has survived too.
                 if let Some(kept) =
                     (1..=count).find(|applied| Some(position(*applied)) == store.kept(TESTED))
                 {
@@ -411,7 +418,7 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
         const RULE: &str = "clear";
         let store = self.open("cleared")?;
         let count = self.operations.len();
-        // Each start clears partitions that were never written.
+        // Each start of a node clears the partitions that were never written.
         called(RULE, "clear of an empty partition", store.clear(TESTED))?;
         for _ in 0..2 {
             self.advance(RULE, &store, 0, count)?;
@@ -451,7 +458,8 @@ const fn entry<Op>(count: usize, op: Op) -> Write<Op> {
     Write::new(position(count + 1), time, op)
 }
 
-/// A store that has failed returns arbitrary values, which would break some other rule.
+/// Checks that the store reports no failure. A store that has failed returns arbitrary values,
+/// which would be reported as breaking some other rule.
 fn expect_no_failure(store: &impl Store) -> Result<(), StoreDefect> {
     let failure = store.failure();
     failure.map_or(Ok(()), |error| Err(defect("failure", error)))

@@ -1,8 +1,9 @@
 //! [`Compactor`]: compacts the WAL on a thread of its own, so that writes do not wait for it.
 //!
-//! The compacted file gets a snapshot of one partition after the other, and meanwhile every new record too. A snapshot
-//! discards what the file has of its partition, so the entries after it are then submitted again. The file replaces the
-//! WAL when it has all partitions. `persist::compacted` writes it.
+//! The compacted file gets a snapshot of one partition after the other, and meanwhile every new
+//! record too. A snapshot supersedes all earlier records of its partition in that file, so the
+//! entries after the snapshot are then submitted again. The file replaces the WAL when it has all
+//! partitions. `persist::compacted` writes the file.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,15 +24,17 @@ use crate::position::Position;
 use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
 
-/// A durable store is asked to fsync if the WAL would otherwise keep more of a partition's log, in bytes.
+/// A durable store is asked to fsync if the WAL would otherwise have to keep more than this many
+/// bytes of a partition's log.
 const UNSYNCED_MAX_BYTES: usize = 64 << 10;
 
-/// The partitions share the records that repeat their logs, up to this size in bytes. The compaction cannot write during
-/// the fsync of a record, so one record for each partition would delay it by as many fsyncs.
+/// The resubmitted entries of several partitions are batched into one record, up to this size in
+/// bytes. The compaction cannot write during the fsync of a record, so a separate record for each
+/// partition would delay it by one fsync per partition.
 const STAGED_MAX_BYTES: usize = 256 << 10;
 
-/// A routine compaction rests after each stretch of work. All replicas compact at about the same time, and writes would
-/// queue up behind their use of processors and disks.
+/// A routine compaction rests after each stretch of work. All replicas compact at about the same
+/// time, and writes would queue up behind their use of processors and disks.
 const WORK_PERIOD: Duration = Duration::from_millis(5);
 const REST_PERIOD: Duration = Duration::from_millis(50);
 
@@ -127,7 +130,8 @@ impl Compactor {
             }
         }
         self.disk.wake();
-        // Until the entries in a snapshot are committed, followers may need them from the current file.
+        // Until the entries in a snapshot are committed, followers may need them from the current
+        // file.
         loop {
             let measured = self.disk.measured();
             starts.retain(|&(partition, seq)| {
@@ -144,8 +148,9 @@ impl Compactor {
         self.partitions.flushed().await
     }
 
-    /// Gives the compacted file all that it needs of `partition`. Returns the last entry in the snapshot. Adds the size
-    /// of the entries that wait for the writer to `staged`.
+    /// Gives the compacted file everything that it needs of `partition`. Returns the sequence
+    /// number of the last entry in the snapshot. Increases `staged` by the size of the entries that
+    /// now wait for the writer.
     async fn copy_partition(
         &self,
         partition: PartitionId,
@@ -157,7 +162,7 @@ impl Compactor {
         let data = locks.data.read().await;
         let lagging = unless_panic(|| Ok(self.retain_for_buffers(partition)));
         drop(data);
-        // Without the lock, so that operations do not wait for the flush.
+        // Flush without holding the lock, so that operations do not wait for the flush.
         let flushing = async {
             for buffer in lagging? {
                 self.partitions.flush_buffer(buffer, partition).await?;
@@ -196,7 +201,8 @@ impl Compactor {
         written
     }
 
-    /// Returns the buffers that have too much of `partition`, and retains the log that follows their flush.
+    /// Returns the write buffers that hold too much unflushed data of `partition`, and retains the
+    /// log that will be needed after their flush.
     fn retain_for_buffers(&self, partition: PartitionId) -> Vec<&dyn WriteBuffer> {
         let lagging = Vec::from_iter(self.machine.stores().filter_map(|store| {
             let buffer = store.write_buffer()?;
@@ -213,7 +219,8 @@ impl Compactor {
         lagging
     }
 
-    /// Chooses the start of `partition`, and retains its log from there on. Returns `None` for an empty replica.
+    /// Chooses where `partition` starts in the compacted file, and retains its log from there on.
+    /// Returns `None` for an empty replica.
     fn choose_start(&self, partition: PartitionId) -> Result<Option<Start>, StoreError> {
         let state = self.partitions.update(partition, |local| {
             if local.replica.quorum().is_some() {
@@ -242,7 +249,8 @@ impl Compactor {
         } else {
             Purpose::Compaction
         };
-        // Without the tail, a node that has stopped earlier would need a snapshot. A skipped entry must leave the log, though.
+        // A shutdown keeps the tail of the log, because a node that has stopped earlier would
+        // otherwise need a snapshot. But an entry that an operator has skipped must leave the log.
         let keeps_tail = purpose == Purpose::Shutdown && self.machine.skipped.is_empty();
         let retain = |local: &mut LocalPartition| {
             let applied = local.replica.applied();
@@ -265,7 +273,8 @@ impl Compactor {
         Ok(self.partitions.between_operations(partition, retain, start))
     }
 
-    /// Returns the position that `store` has kept, and that after which it needs the log. `None`: it needs a snapshot.
+    /// Returns the position that `store` has made durable, and the position after which it needs
+    /// the log. Returns `None` if the store needs a snapshot instead.
     fn find_kept(
         &self,
         store: &dyn AnyStore,
@@ -277,7 +286,7 @@ impl Compactor {
             store.sync(partition)?;
             max_bytes = 0;
         } else if store.write_buffer().is_some() {
-            // It was flushed a moment ago.
+            // The write buffer was flushed a moment ago, so accept any amount of log.
             max_bytes = usize::MAX;
         }
         if let Some(found) = self.retain_for(store, partition, max_bytes) {
@@ -287,8 +296,8 @@ impl Compactor {
         if let Some(found) = self.retain_for(store, partition, usize::MAX) {
             return Ok(Some(found));
         }
-        // A no-op may have pushed `kept` out of the log, and the next operation brings it back. Until then, a snapshot of
-        // such a store could be larger than memory.
+        // A no-op may have pushed `kept` out of the log, and the next operation brings it back.
+        // Until then, a snapshot of such a store could be larger than memory.
         if store.keeps_snapshots() {
             let kept = partitions.between_operations(partition, |_| (), |()| store.kept(partition));
             let is_behind = partitions.peek(partition, |local| {
@@ -301,7 +310,8 @@ impl Compactor {
         Ok(None)
     }
 
-    /// As [`Self::find_kept`], if the log that `store` needs has at most `max_bytes`. Retains that log.
+    /// Like [`Self::find_kept`], but only if the log that `store` needs has at most `max_bytes`.
+    /// Retains that log.
     fn retain_for(
         &self,
         store: &dyn AnyStore,

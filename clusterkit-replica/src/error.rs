@@ -9,7 +9,7 @@ use clusterkit::ownership::NoToken;
 use crate::position::Position;
 use crate::store::StoreError;
 
-/// The reason why a call failed. Only [`Self::Unknown`] may have written.
+/// The reason why a call failed. Only after [`Self::Unknown`] may the operation have been written.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -18,7 +18,7 @@ pub enum Error {
     NotPrimary {
         /// The partition.
         partition: PartitionId,
-        /// What is missing.
+        /// The reason why this node cannot act as the primary.
         reason: NoToken,
     },
     /// The partition has no replica on this node. The topology names the nodes that have one.
@@ -39,19 +39,21 @@ pub enum Error {
         partition: PartitionId,
         /// The size of the ISR.
         have: u32,
-        /// The size that the write needs: see [`min_in_sync`](clusterkit::cluster::ClusterConfig::min_in_sync) and
+        /// The size that the write needs: see
+        /// [`min_in_sync`](clusterkit::cluster::ClusterConfig::min_in_sync) and
         /// [`Ack`](crate::Ack).
         need: u32,
     },
-    /// Backpressure: too many operations have been in flight for 5 s, 4 MiB for the partition or 64 MiB for this node.
-    /// Nothing was written; a retry can help.
+    /// Backpressure: for 5 s, the operations in flight have been at their limit of 4 MiB for the
+    /// partition or 64 MiB for this node. Nothing was written; a retry can help.
     #[error("partition {partition} or its node has too many operations in flight")]
     Busy {
         /// The partition.
         partition: PartitionId,
     },
-    /// The disk of this node is full, or those of so many replicas that too few are left for a write. Nothing was
-    /// written. Reads still work, and so do [deletes](crate::State::is_delete).
+    /// The disk of this node is full, or so many replicas have a full disk that too few are left
+    /// for a write. Nothing was written. Reads still work, and so do
+    /// [deletes](crate::State::is_delete).
     #[error(
         "partition {partition} refuses writes because a disk is full: delete data or add space"
     )]
@@ -61,8 +63,8 @@ pub enum Error {
     },
     /// The encoded operation is too large. Nothing was written.
     ///
-    /// serde encodes a `Vec<u8>` as a list of numbers, in which each byte above 127 takes two. `bytes::Bytes`, and a
-    /// field with `#[serde(with = "serde_bytes")]`, keep their size.
+    /// serde encodes a `Vec<u8>` as a list of numbers, in which each byte above 127 takes two
+    /// bytes. `bytes::Bytes`, and a field with `#[serde(with = "serde_bytes")]`, keep their size.
     #[error("the operation has {bytes} bytes, must be at most {limit}")]
     TooLarge {
         /// Its length.
@@ -70,10 +72,10 @@ pub enum Error {
         /// The limit.
         limit: usize,
     },
-    /// The outcome of the write at `position` is unknown: this node lost the partition, the ISR became too small, or
-    /// the write timed out. A later read tells, unless the partition is below
-    /// [`min_in_sync`](clusterkit::cluster::ClusterConfig::min_in_sync): the operation may then be committed when replicas
-    /// return.
+    /// The outcome of the write at `position` is unknown: this node lost the partition, the ISR
+    /// became too small, or the write timed out. A later read shows the outcome, unless the
+    /// partition is below [`min_in_sync`](clusterkit::cluster::ClusterConfig::min_in_sync): the
+    /// operation may then be committed when replicas return.
     #[error("partition {partition}: it is not known whether operation {position} was written")]
     Unknown {
         /// The partition.
@@ -93,20 +95,22 @@ pub enum Error {
     Stopped {
         /// The partition.
         partition: PartitionId,
-        /// Why.
+        /// The reason why this node lost the partition.
         reason: NoToken,
     },
-    /// The cluster is being restored from a backup. Nothing was written; a job was not run, or was cancelled.
+    /// The cluster is being restored from a backup. Nothing was written; a job was not run, or was
+    /// cancelled.
     #[error("the cluster is being restored from a backup")]
     RestoreInProgress,
-    /// The replica on this node is damaged. Nothing was written; a retry can help, because another replica takes over.
+    /// The replica on this node is damaged. Nothing was written; a retry can help, because another
+    /// replica takes over.
     #[error("the replica of partition {partition} on this node is damaged")]
     #[doc(alias = "Corrupted")]
     Damaged {
         /// The partition.
         partition: PartitionId,
     },
-    /// An earlier write has the same request id, but another operation. Nothing was written.
+    /// An earlier write has the same request id, but a different operation. Nothing was written.
     #[error(
         "the request id was already used for another operation, {position} of partition \
          {partition}"
@@ -117,13 +121,16 @@ pub enum Error {
         /// The position of the earlier write.
         position: Position,
     },
-    /// The cluster refuses operations of this kind, because they have made replicas differ. Nothing was written.
+    /// The cluster refuses operations of this kind, because they have made replicas diverge.
+    /// Nothing was written.
     #[error("{reason}")]
     Diverging {
-        /// The operation, where it has made replicas differ, the likely causes, and what ends the refusal.
+        /// A message that names the operation, where it has made replicas diverge, the likely
+        /// causes, and what ends the refusal.
         reason: String,
     },
-    /// The replica on this node may differ from the previous primary. Nothing was written; a retry can help.
+    /// The replica on this node may differ from the previous primary. Nothing was written; a retry
+    /// can help.
     #[error(
         "the replica of partition {partition} on this node may differ from its former primary, \
          and does not serve yet"
@@ -132,29 +139,33 @@ pub enum Error {
         /// The partition.
         partition: PartitionId,
     },
-    /// The memory for request ids is full. Nothing was written; a retry can help when older ids have expired.
+    /// The memory for request ids is full. Nothing was written; a retry can help when older ids
+    /// have expired.
     #[error("the request ids on this node take their limit of {limit} bytes: retry later")]
     TooManyRequestIds {
         /// See [`ReplicaBuilder::request_ids`](crate::states::ReplicaBuilder::request_ids).
         limit: usize,
     },
     /// The change feed cannot continue in `partition` without a gap. Read the current data with
-    /// [`Replica::read_with_position`](crate::Replica::read_with_position), and continue at its position.
+    /// [`Replica::read_with_position`](crate::Replica::read_with_position), and continue at its
+    /// position.
     #[error(
         "the cursor has expired in partition {partition}: it is older than the history, or from \
          before a restore or a loss of data"
     )]
     CursorExpired {
-        /// The first partition in which it was found to be so.
+        /// The first partition in which the cursor was found to have expired.
         partition: PartitionId,
     },
-    /// Another node could not take part yet. Nothing was written; a retry helps when the rolling upgrade has ended.
+    /// Another node could not handle the operation yet. Nothing was written; a retry helps when the
+    /// rolling upgrade has ended.
     #[error("the upgrade of the cluster is unfinished: {needs}")]
     NotUpgraded {
         /// What is missing.
         needs: String,
     },
-    /// The call needs something that the node was not [built](crate::Replica::builder) with. Nothing was written.
+    /// The call needs something that the node was not [built](crate::Replica::builder) with.
+    /// Nothing was written.
     #[error("{needs}")]
     NotConfigured {
         /// What is missing.
@@ -186,8 +197,8 @@ impl Error {
         Self::Invalid(ConfigError::new(field, value, limit))
     }
 
-    /// Returns the HTTP status for this error. Only 504 stands for an unknown outcome: after 421, 503 and 507, nothing
-    /// was written.
+    /// Returns the HTTP status for this error. Only 504 stands for an unknown outcome: after 421,
+    /// 503 and 507, nothing was written.
     #[must_use]
     pub const fn status(&self) -> u16 {
         match self {
@@ -217,7 +228,7 @@ impl Error {
 #[cfg(feature = "axum")]
 impl axum_core::response::IntoResponse for Error {
     fn into_response(self) -> axum_core::response::Response {
-        // The header tells clients that the status is not a proxy's.
+        // The header tells clients that the status comes from the node, and not from a proxy.
         let mark = (self.status() == 503).then_some([(clusterkit_http::headers::NO_EFFECT, "1")]);
         let mut response = (mark, self.to_string()).into_response();
         // All values of `status` are valid.

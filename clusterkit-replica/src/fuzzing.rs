@@ -1,4 +1,5 @@
-//! Opens the WAL and the text of cursors for the targets in `fuzz/`. Not part of the public interface.
+//! Exposes the WAL and the text encoding of cursors to the targets in `fuzz/`. Not part of the
+//! public interface.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ pub const FILE: &str = wal::FILE;
 pub fn append(directory: &Arc<dyn Directory>, records: &[&[u8]]) -> Result<(), StorageError> {
     let wal = Wal::open(directory, |_| Ok(()))?;
     records.iter().try_for_each(|record| wal.append(record))?;
-    // A replay reads all zeros after the last record, which would take most of the time.
+    // Truncate the file, because a replay reads all the zeros after the last record, which would
+    // take most of the fuzzer's time.
     let file = directory.open(FILE);
     let cut =
         file.and_then(|opened| opened.map_or(Ok(()), |file| file.set_len(wal.size() + 1_024)));

@@ -13,17 +13,19 @@ use crate::machine::operation::InputHash;
 
 const ID_MAX_BYTES: usize = 255;
 
-/// The id that a client has chosen for a write, such as a UUID. [`FromStr`] accepts 1 to 255 printable ASCII
-/// characters, and ignores spaces and one pair of double quotes around them.
+/// The id that a client has chosen for a write, such as a UUID. [`FromStr`] accepts 1 to 255
+/// printable ASCII characters, and ignores spaces and one pair of double quotes around them.
 ///
-/// With the feature `axum`, a handler takes the header `Idempotency-Key` as an argument of type `Option<IdempotencyKey>`, or
-/// `IdempotencyKey` if the header is required. An invalid one gets status 400. On the port of a secured cluster, that id
-/// belongs to the name of the caller's token.
+/// With the feature `axum`, a handler takes the header `Idempotency-Key` as an argument of type
+/// `Option<IdempotencyKey>`, or `IdempotencyKey` if the header is required. A request with an
+/// invalid key gets status 400. On the port of a secured cluster, the id is scoped to the name of
+/// the caller's token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[doc(alias = "Idempotency-Key")]
 pub struct IdempotencyKey {
     pub(crate) id: IdHash,
-    /// The id without the name of a token, if `id` has one.
+    /// The id before it was scoped to the name of the caller's token, if `id` is scoped in that
+    /// way.
     pub(crate) without_caller: Option<IdHash>,
     /// The hash of the bytes of [`Self::with_input`].
     pub(crate) sent: Option<u32>,
@@ -47,8 +49,8 @@ impl IdempotencyKey {
         })
     }
 
-    /// Returns this id within the scope of `client`, such as the name of the authenticated user. Equal ids of two clients
-    /// then stand for two writes.
+    /// Returns this id within the scope of `client`, such as the name of the authenticated user.
+    /// Equal ids of two clients then stand for two writes.
     #[must_use]
     pub fn scoped(self, client: impl AsRef<[u8]>) -> Self {
         let scoped = |id| within(id, 0, client.as_ref());
@@ -59,8 +61,8 @@ impl IdempotencyKey {
         }
     }
 
-    /// Returns the id under which `partition` knows this write. Below feature level 13, all callers share their ids, and a retry
-    /// may span the upgrade.
+    /// Returns the id under which `partition` knows this write. Below feature level 13, all callers
+    /// share their ids, and a retry may span the upgrade.
     pub(crate) fn id_in(self, engine: &Engine, partition: PartitionId) -> IdHash {
         let is_shared = |id: &IdHash| {
             let first = || engine.machine().ids.get(partition, *id);
@@ -69,7 +71,8 @@ impl IdempotencyKey {
         self.without_caller.filter(is_shared).unwrap_or(self.id)
     }
 
-    /// Returns this id for the holder of the token `name`, unless that is empty.
+    /// Returns this id scoped to the holder of the token `name`. An empty name leaves the id
+    /// unchanged.
     pub(crate) fn of_caller(self, name: &[u8]) -> Self {
         if name.is_empty() {
             return self;
@@ -81,8 +84,9 @@ impl IdempotencyKey {
         }
     }
 
-    /// Adds what the client has sent, such as the body of its request. A retry with the same `input` is then recognised even if
-    /// the handler makes another operation of it, for example in a new build or with the current time.
+    /// Adds what the client has sent, such as the body of its request. A retry with the same
+    /// `input` is then recognised even if the handler turns it into a different operation, for
+    /// example in a new build or because it uses the current time.
     #[must_use]
     pub fn with_input(self, input: impl AsRef<[u8]>) -> Self {
         let sent = Some(InputHash::of_bytes("", input.as_ref()));
@@ -90,7 +94,8 @@ impl IdempotencyKey {
     }
 }
 
-/// Returns `id` within `scope`. No id without a scope begins with the control character `kind`.
+/// Returns `id` within `scope`. The result cannot collide with an unscoped id, because none begins
+/// with the control character `kind`.
 fn within(id: IdHash, kind: u8, scope: &[u8]) -> IdHash {
     hash(&[&[kind], id.map(u64::to_be_bytes).as_flattened(), scope].concat())
 }

@@ -1,8 +1,9 @@
-//! Replicated partitions for [ClusterKit](clusterkit) applications: write a state machine, and get replication,
-//! failover and exclusive jobs.
+//! Replicated partitions for [ClusterKit](clusterkit) applications: write a state machine, and get
+//! replication, failover and exclusive jobs.
 //!
-//! An application describes the data of one partition and its operations as a [`State`]. [`Replica`] runs that state
-//! machine on several nodes. The manual's page "A replicated state in Rust" builds a replicated service with it.
+//! An application describes the data of one partition and its operations as a [`State`].
+//! [`Replica`] runs that state machine on several nodes. The manual's page "A replicated state in
+//! Rust" builds a replicated service with it.
 //!
 //! ```
 //! use std::collections::BTreeMap;
@@ -48,18 +49,20 @@
 //!
 //! # How it works
 //!
-//! Each partition uses primary-backup replication with an in-sync replica set (ISR), as in PacificA and Kafka. The
-//! cluster's Raft group decides which replica is the primary and which ones are in the ISR; the data does not pass
-//! through Raft. The primary orders the operations and sends them to the other replicas, which append them to a
-//! write-ahead log (WAL). By default, a write is acknowledged when the whole ISR has fsynced it. A replica that lags is
-//! removed from the ISR, and catches up from the primary's log or from a snapshot.
+//! Each partition uses primary-backup replication with an in-sync replica set (ISR), as in PacificA
+//! and Kafka. The cluster's Raft group decides which replica is the primary and which ones are in
+//! the ISR; the data does not pass through Raft. The primary orders the operations and sends them
+//! to the other replicas, which append them to a write-ahead log (WAL). By default, a write is
+//! acknowledged when the whole ISR has fsynced it. A replica that lags is removed from the ISR, and
+//! catches up from the primary's log or from a snapshot.
 //!
 //! - [`Ack`] chooses what a write waits for, and [`Fresh`] how stale a read may be.
 //! - [`Replica::run_each`] runs a job for each partition, on one node at a time.
-//! - A [`State`] lives in memory. For data that is larger than memory, use `OnDisk` (feature `redb`), or implement
-//!   [`Store`] for a database of your own and test it with [`check_store`].
-//! - [`Replica::builder`] adds [typed calls](typed), [request ids](idempotency), a [change feed](feed), further [states] and, with the feature
-//!   `axum`, locks. Any state can have [timers].
+//! - A [`State`] lives in memory. For data that is larger than memory, use `OnDisk` (feature
+//!   `redb`), or implement [`Store`] for a database of your own and test it with [`check_store`].
+//! - [`Replica::builder`] adds [typed calls](typed), [request ids](idempotency), a [change
+//!   feed](feed), further [states] and, with the feature `axum`, locks. Any state can have
+//!   [timers].
 //!
 //! Operations are ordered only within a partition: there are no transactions across partitions.
 //!
@@ -107,7 +110,8 @@ pub mod testing;
 pub mod timers;
 pub mod typed;
 
-/// What the other crates of ClusterKit need from this one beyond its API. Any release may change it.
+/// What the other crates of ClusterKit need from this one beyond its API. Any release may change
+/// it.
 #[doc(hidden)]
 pub mod internal {
     #[cfg(feature = "redb")]

@@ -1,4 +1,5 @@
-//! [`Metrics`]: what this crate adds to `GET /metrics` of its node. The manual's page "Monitoring" lists it.
+//! [`Metrics`]: what this crate adds to `GET /metrics` of its node. The manual's page "Monitoring"
+//! lists it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,7 @@ pub(crate) const BOUNDS: &[f64] = &[
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
 ];
 
-/// The same for the lag of timers.
+/// The upper bounds of the buckets for the lag of timers, in seconds.
 const LAG_BOUNDS: &[f64] = &[0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 300.0];
 
 const REASONS: [&str; 6] = [
@@ -30,7 +31,8 @@ const REASONS: [&str; 6] = [
     "too_many_request_ids",
 ];
 
-/// An fsync that takes this long is logged: a primary waits no longer for a replica.
+/// An fsync that takes this long is logged, because a primary waits no longer than this for a
+/// replica.
 const SLOW_FSYNC: Duration = Duration::from_millis(500);
 
 /// The time between two warnings of the same kind.
@@ -39,7 +41,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Metrics {
     writes: DurationHistogram,
-    /// The series of `writes` for those that are acknowledged.
+    /// The series of `writes` for the acknowledged writes.
     acknowledged: DurationSeries,
     refused: Counters,
     fsyncs: DurationHistogram,
@@ -168,7 +170,7 @@ impl Metrics {
         ]
     }
 
-    /// Takes the figures that `machine` counts itself.
+    /// Updates the metrics from the figures that `machine` counts itself.
     pub(crate) fn sample(&self, machine: &Machine) {
         let signed = |bytes: usize| bytes.try_into().unwrap_or(i64::MAX);
         self.ids.set(&[], signed(machine.ids.bytes()));
@@ -250,7 +252,7 @@ impl Metrics {
         self.restoring.set(&[], is_unfinished.into());
     }
 
-    /// Replaces the lags of the peers: `before` has those of the last call.
+    /// Replaces the lags of the peers. `before` has the lags of the previous call.
     pub(crate) fn set_lags(&self, lags: &BTreeMap<NodeId, u64>, before: &BTreeMap<NodeId, u64>) {
         for peer in before.keys().filter(|peer| !lags.contains_key(*peer)) {
             self.lag.remove(&[("peer", peer.as_str())]);

@@ -1,4 +1,5 @@
-//! [`Position`] identifies an operation in the log of its partition; [`Write`] and [`Written`] carry it.
+//! [`Position`] identifies an operation in the log of its partition; [`Write`] and [`Written`]
+//! carry it.
 
 use std::fmt;
 
@@ -6,8 +7,8 @@ use clusterkit::cluster::UnixMillis;
 use clusterkit::id::Epoch;
 use serde::{Deserialize, Serialize};
 
-/// The position of an operation in the log of its partition, like a term and index in Raft. Later operations have
-/// higher positions.
+/// The position of an operation in the log of its partition, like a term and index in Raft. Later
+/// operations have higher positions.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -21,13 +22,15 @@ pub struct Position {
 }
 
 impl Position {
-    /// The position before the first operation. A read after it accepts any staleness.
+    /// The position before the first operation. A read that only has to be after this position
+    /// accepts any staleness.
     pub const START: Self = Self {
         epoch: Epoch(0),
         seq: 0,
     };
 
-    /// Returns false for [`Self::START`], and for a replica that was set aside: see `engine::foreign`.
+    /// Returns false for [`Self::START`], and for a replica that was set aside: see
+    /// `engine::foreign`.
     pub(crate) fn has_primary(self) -> bool {
         self.epoch > Self::START.epoch
     }
@@ -45,15 +48,18 @@ impl fmt::Display for Position {
 pub struct Write<Op> {
     /// Its position.
     pub position: Position,
-    /// The time at which the primary accepted it, in milliseconds since 1970 ([`UnixMillis::value`]). It never
-    /// decreases from one operation to the next, unless an operator runs `clusterkit reset-time`.
-    /// Use it in place of a clock, which differs between replicas.
+    /// The time at which the primary accepted it, in milliseconds since 1970
+    /// ([`UnixMillis::value`]). It never decreases from one operation to the next, unless an
+    /// operator runs `clusterkit reset-time`. Use it in place of a clock, which differs between
+    /// replicas.
     pub time: UnixMillis,
-    /// The [version](crate::State::VERSION) that the partition had when the operation was written. [`Self::new`] sets 0.
+    /// The [version](crate::State::VERSION) that the partition had when the operation was written.
+    /// [`Self::new`] sets 0.
     pub version: u32,
     /// The operation.
     pub op: Op,
-    /// False for the entries of release 0.1.6 and earlier, whose changes stay if they panic or reject.
+    /// False for the entries of release 0.1.6 and earlier, whose changes stay if they panic or
+    /// reject.
     pub(crate) is_atomic: bool,
 }
 

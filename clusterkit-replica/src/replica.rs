@@ -28,10 +28,12 @@ use crate::partitions::Partitions;
 use crate::position::{Position, Written};
 use crate::store::Store;
 
-/// A node of the cluster whose partitions are replicated. Clones share it; call [`Self::shutdown`] to stop it.
+/// A node of the cluster whose partitions are replicated. Clones share it; call [`Self::shutdown`]
+/// to stop it.
 ///
-/// A write is acknowledged when every in-sync replica has fsynced it. It then survives as long as one of these disks
-/// does, even if all processes crash at once. See [`Self::start_in_memory`] for data that need not survive that.
+/// A write is acknowledged when every in-sync replica has fsynced it. It then survives as long as
+/// one of these disks does, even if all processes crash at once. See [`Self::start_in_memory`] for
+/// data that need not survive such a crash.
 ///
 /// The [crate's front page](crate) has an example.
 pub struct Replica<S: Store>(pub(crate) Handle<S>);
@@ -89,8 +91,8 @@ impl<S: Store> Replica<S> {
         self.cluster().partition(key)
     }
 
-    /// Writes `op` to `partition`, and returns the result of `apply` once every in-sync replica has the operation, or
-    /// a majority if the cluster [is set to that](clusterkit::Options::ack).
+    /// Writes `op` to `partition`, and returns the result of `apply` once every in-sync replica has
+    /// the operation, or a majority if the cluster [is set to that](clusterkit::Options::ack).
     ///
     /// # Errors
     /// [`Error`]. Only after [`Error::Unknown`] may the operation have been written.
@@ -107,11 +109,13 @@ impl<S: Store> Replica<S> {
         written.await.map(typed)
     }
 
-    /// Writes `ops` to `partition` in their order, and returns a result for each. Up to 1 MiB of them share a commit, which costs less
-    /// than a [`Self::write`] of each. They are no transaction: an operation that fails does not keep the others from being written.
+    /// Writes `ops` to `partition` in their order, and returns a result for each. Up to 1 MiB of
+    /// them share a commit, which costs less than a [`Self::write`] for each. They are not a
+    /// transaction: an operation that fails does not keep the others from being written.
     ///
     /// # Errors
-    /// The outer error concerns all operations, and none was written. The inner ones are as for [`Self::write`].
+    /// The outer error concerns all operations, and none was written. The inner ones are as for
+    /// [`Self::write`].
     ///
     /// # Cancel safety
     /// If the future is dropped, it is not known which operations are written.
@@ -136,9 +140,10 @@ impl<S: Store> Replica<S> {
         Ok(results.map(|result| result.map(typed)).collect())
     }
 
-    /// Writes `op` as [`Self::write`] does, but only once for each `id` in `partition`. A repetition gets the answer and
-    /// the position of the first write, also from another primary, and while the first is still in flight. So it is safe
-    /// to retry after [`Error::Unknown`], within the [window](crate::states::ReplicaBuilder::request_ids). Without an id, this is
+    /// Writes `op` as [`Self::write`] does, but only once for each `id` in `partition`. A
+    /// repetition gets the answer and the position of the first write, also from another primary,
+    /// and while the first is still in flight. So it is safe to retry after [`Error::Unknown`],
+    /// within the [window](crate::states::ReplicaBuilder::request_ids). Without an id, this is
     /// [`Self::write`].
     ///
     /// A repetition must have an equal `op`, or the same [input](IdempotencyKey::with_input).
@@ -180,9 +185,9 @@ impl<S: Store> Replica<S> {
         Ok(Written::new(position, answer?))
     }
 
-    /// Writes `op` to `partition` with the acknowledgement level `ack`. Returns the result of `apply`, except for
-    /// [`Ack::Primary`]: there the operation is applied later, when the other replicas have it. A read that must see it
-    /// waits for that.
+    /// Writes `op` to `partition` with the acknowledgement level `ack`. Returns the result of
+    /// `apply`, except with [`Ack::Primary`]: the operation is then applied later, when the other
+    /// replicas have it. A read that must see the operation waits until it is applied.
     ///
     /// # Errors
     /// As [`Self::write`].
@@ -228,13 +233,15 @@ impl<S: Store> Replica<S> {
         encoded.or_else(|error| self.0.engine.record_write(self.host().now(), Err(error)))
     }
 
-    /// Calls `read` with the data of `partition` on this node, once that is as recent as `fresh` requires.
+    /// Calls `read` with the data of `partition` on this node, once that is as recent as `fresh`
+    /// requires.
     ///
     /// `read` runs in the calling task. If it waits for a disk, use [`Self::read_blocking`].
     ///
     /// # Errors
-    /// [`Error::NotPrimary`] for [`Fresh::Latest`] on a node other than the primary. [`Error::TooOld`] when the local
-    /// replica did not catch up within 5 s. [`Error::NoCopy`] on a node without a replica.
+    /// [`Error::NotPrimary`] for [`Fresh::Latest`] on a node other than the primary.
+    /// [`Error::TooOld`] when the local replica did not catch up within 5 s. [`Error::NoCopy`] on a
+    /// node without a replica.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -248,8 +255,8 @@ impl<S: Store> Replica<S> {
         self.0.engine.read(partition, fresh, view).await
     }
 
-    /// Reads as [`Self::read`] does, but calls `read` on tokio's pool for blocking work if the store
-    /// [may block](Store::is_blocking). Operations of the partition wait until it returns.
+    /// Reads as [`Self::read`] does, but calls `read` on tokio's pool for blocking work if the
+    /// store [may block](Store::is_blocking). Operations of the partition wait until it returns.
     ///
     /// # Errors
     /// As [`Self::read`]. [`Error::Store`] when `read` panics on the pool.
@@ -267,8 +274,8 @@ impl<S: Store> Replica<S> {
         self.0.engine.read_blocking(partition, fresh, view).await
     }
 
-    /// Reads as [`Self::read_blocking`] does, and also returns the position of exactly the data that `read` has seen. A
-    /// [change feed](crate::feed) can continue there.
+    /// Reads as [`Self::read_blocking`] does, and also returns the position of exactly the data
+    /// that `read` has seen. A [change feed](crate::feed) can continue there.
     ///
     /// # Errors
     /// As [`Self::read_blocking`].
@@ -291,9 +298,10 @@ impl<S: Store> Replica<S> {
         Box::pin(self.0.engine.read_shared(partition, fresh, view)).await
     }
 
-    /// Waits until `count` followers, or all that are in sync, have the write that this node has acknowledged at
-    /// `position`. Returns how many have it then, or after `timeout`. A write with [`Ack::Quorum`] or [`Ack::Primary`] can be
-    /// missing on a follower that is in sync.
+    /// Waits until `count` followers, or all that are in sync, have the write that this node has
+    /// acknowledged at `position`. Returns how many followers have the write at that point, or when
+    /// `timeout` expires. A write with [`Ack::Quorum`] or [`Ack::Primary`] can be missing on a
+    /// follower that is in sync.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -315,8 +323,9 @@ impl<S: Store> Replica<S> {
         holders
     }
 
-    /// Returns a future that ends when any replica on this node applies an operation after this call. A handler that waits for
-    /// data creates it, reads, and awaits it if it has found nothing.
+    /// Returns a future that ends when any replica on this node applies an operation after this
+    /// call. A handler that waits for data creates the future first, then reads, and awaits the
+    /// future if the read has found nothing.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -328,8 +337,8 @@ impl<S: Store> Replica<S> {
     /// Waits for a signal to stop, and stops the node: see [`ClusterKit::run_until_signal`].
     ///
     /// # Errors
-    /// The WAL could not be written or the store has failed, and the node has stopped: restart the application. Or
-    /// signals cannot be received, and the node keeps running.
+    /// The WAL could not be written or the store has failed, and the node has stopped: restart the
+    /// application. Or signals cannot be received, and the node keeps running.
     ///
     /// # Cancel safety
     /// The same as [`ClusterKit::run_until_signal`].
@@ -350,8 +359,8 @@ impl<S: Store> Replica<S> {
         self.0.engine.check_storage()
     }
 
-    /// Shuts the node down gracefully: see [`ClusterKit::shutdown`]. Writes in flight may finish first. Afterwards, the
-    /// store is dropped with the last clone of this value.
+    /// Shuts the node down gracefully: see [`ClusterKit::shutdown`]. Writes in flight may finish
+    /// first. Afterwards, the store is dropped with the last clone of this value.
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the stop of the node.

@@ -1,4 +1,5 @@
-//! A node with typed calls, several named states, request ids or change feeds: see [`Replica::builder`] and the manual's page "Replica storage".
+//! A node with typed calls, several named states, request ids or change feeds: see
+//! [`Replica::builder`] and the manual's page "Replica storage".
 
 use std::any::{Any, type_name};
 use std::fmt;
@@ -24,7 +25,7 @@ use crate::rt::calls::Calls;
 use crate::store::{Store, name_panicking_entries, scratch};
 use crate::typed::{CallRegistry, Handler, Service};
 
-/// Twice the time for which the clients retry.
+/// The shortest window for request ids: twice the time for which the clients retry.
 const WINDOW_MIN: Duration = Duration::from_secs(60);
 
 /// The states and the limits of a node that has not started yet. Created by [`Replica::builder`].
@@ -63,7 +64,8 @@ impl<S: Store> ReplicaBuilder<S> {
         }
     }
 
-    /// Serves the [typed calls](crate::typed) that `add` registers for the first state, on the port of the cluster.
+    /// Serves the [typed calls](crate::typed) that `add` registers for the first state, on the port
+    /// of the cluster.
     pub fn calls(mut self, add: impl FnOnce(CallRegistry<S>) -> CallRegistry<S>) -> Self
     where
         S::Answer: DeserializeOwned,
@@ -73,8 +75,9 @@ impl<S: Store> ReplicaBuilder<S> {
         self
     }
 
-    /// Adds a state on the same partitions, which [`Replica::state`] returns. Its `name` is stored with its data: 1 to 32
-    /// of the characters a-z, 0-9, `-` and `_`. Once it was written to, every node of the cluster must have it.
+    /// Adds a state on the same partitions, which [`Replica::state`] returns. Its `name` is stored
+    /// with its data: 1 to 32 of the characters a-z, 0-9, `-` and `_`. Once the state has been
+    /// written to, every node of the cluster must have it.
     pub fn state<T>(self, name: &str, store: T) -> Self
     where
         T: Store<Answer: Serialize + DeserializeOwned>,
@@ -82,7 +85,8 @@ impl<S: Store> ReplicaBuilder<S> {
         self.state_with_calls(name, store, |calls| calls)
     }
 
-    /// Adds a [state](Self::state) with its [typed calls](Self::calls). A caller needs only the name of a call, not that of its state.
+    /// Adds a [state](Self::state) with its [typed calls](Self::calls). A caller needs only the
+    /// name of a call, not the name of its state.
     pub fn state_with_calls<T>(
         mut self,
         name: &str,
@@ -99,11 +103,12 @@ impl<S: Store> ReplicaBuilder<S> {
         self
     }
 
-    /// Deletes the state `name` for good, once all nodes have a build with this call. [`Replica::state`] no longer
-    /// returns it. The state `default` cannot be retired.
+    /// Deletes the state `name` for good, once all nodes have a build with this call.
+    /// [`Replica::state`] no longer returns it. The state `default` cannot be retired.
     ///
-    /// The first such build also adds the [state](Self::state), before this call, and keeps its data until the rollout is
-    /// complete. Later builds need only this call, which reserves the name.
+    /// The first build that retires the state must still add the [state](Self::state) before this
+    /// call, and keeps its data until the rollout is complete. Later builds need only this call,
+    /// which reserves the name.
     #[doc(alias("remove", "drop"))]
     pub fn retire(mut self, name: &str) -> Self {
         match self
@@ -118,9 +123,10 @@ impl<S: Store> ReplicaBuilder<S> {
         self
     }
 
-    /// Keeps a [change feed](crate::feed) of the state that was added last, or before any other of the first one.
-    /// This node keeps the newest `max_bytes` of it in memory, for all partitions together. A change counts as its
-    /// operation, its answer and 200 bytes.
+    /// Keeps a [change feed](crate::feed) of the state that was added last, or of the first state
+    /// if no other has been added yet. This node keeps the newest `max_bytes` of the feed in
+    /// memory, for all partitions together. A change counts as the size of its operation and its
+    /// answer, plus 200 bytes.
     pub fn feed(mut self, max_bytes: usize) -> Self {
         if let Some(state) = self.states.last_mut() {
             state.history = Some(History::new(max_bytes));
@@ -128,9 +134,10 @@ impl<S: Store> ReplicaBuilder<S> {
         self
     }
 
-    /// Sets for how long a request id is remembered (at least 1 min, default 5 min), and how much memory the ids on this
-    /// node may take before it refuses new ones (default: an eighth of [`Options::memory`], and at most 512 MiB). An id counts as its answer and 200 bytes.
-    /// The longest window among the nodes applies.
+    /// Sets for how long a request id is remembered (at least 1 min, default 5 min), and how much
+    /// memory the ids on this node may take before it refuses new ones (default: an eighth of
+    /// [`Options::memory`], and at most 512 MiB). An id counts as the size of its answer plus 200
+    /// bytes. The longest window among the nodes applies.
     pub const fn request_ids(mut self, window: Duration, max_bytes: usize) -> Self {
         self.ids = Some(IdLimits { window, max_bytes });
         self
@@ -139,8 +146,8 @@ impl<S: Store> ReplicaBuilder<S> {
     /// Starts the node, as [`Replica::start`] does.
     ///
     /// # Errors
-    /// As [`Replica::start`]. [`Error::Start`] also when a name or a limit is invalid, or when the WAL has data of a
-    /// state that was not added. Nothing is deleted then.
+    /// As [`Replica::start`]. [`Error::Start`] also when a name or a limit is invalid, or when the
+    /// WAL has data of a state that was not added. Nothing is deleted then.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node stops.
@@ -163,7 +170,8 @@ impl<S: Store> ReplicaBuilder<S> {
         ))
     }
 
-    /// Returns what starts the engine, and what makes the running engine a node.
+    /// Returns the options and the machine with which the engine starts, and a function that turns
+    /// the running engine into a `Replica`.
     #[allow(clippy::type_complexity, reason = "an alias cannot name the closure")]
     fn finish(
         self,
@@ -221,19 +229,21 @@ impl<S: Store> ReplicaBuilder<S> {
 }
 
 impl<S: Store> Replica<S> {
-    /// Starts a node with `options`, and replicates the data in `store`. **Existing data in `store` is deleted**,
-    /// unless [`Store::kept`] reports it.
+    /// Starts a node with `options`, and replicates the data in `store`. **Existing data in `store`
+    /// is deleted**, unless [`Store::kept`] reports it.
     ///
-    /// This function sets [`Options::store`] itself. The hooks in `options` are still called, but this crate moves the
-    /// data: a hook must not call [`PartitionChange::later`](clusterkit::hooks::PartitionChange::later).
+    /// This function sets [`Options::store`] itself. The hooks in `options` are still called, but
+    /// this crate moves the data: a hook must not call
+    /// [`PartitionChange::later`](clusterkit::hooks::PartitionChange::later).
     ///
-    /// The WAL is the file `replica.log` in the data directory of the node. After a restart, `store` is restored from
-    /// it before this returns.
+    /// The WAL is the file `replica.log` in the data directory of the node. After a restart,
+    /// `store` is restored from it before this returns.
     ///
     /// # Errors
-    /// [`Error::Start`] when the node does not start, when the data has a newer [version](crate::State::VERSION), when
-    /// a snapshot cannot be decoded, or when `store` is newer than the WAL or lacks data that only it had.
-    /// Nothing is deleted then. [`Error::Store`] when `store` cannot be emptied.
+    /// [`Error::Start`] when the node does not start, when the data has a newer
+    /// [version](crate::State::VERSION), when a snapshot cannot be decoded, or when `store` is
+    /// newer than the WAL or lacks data that only it had. Nothing is deleted then. [`Error::Store`]
+    /// when `store` cannot be emptied.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node stops.
@@ -241,12 +251,14 @@ impl<S: Store> Replica<S> {
         ReplicaBuilder::new(options, store, None).start().await
     }
 
-    /// Starts a node as [`Self::start`] does, but without a WAL. A write is acknowledged sooner, and survives as long
-    /// as one of the processes that have it does. `store` is emptied, even if it is durable. An [`InMemory`](crate::InMemory)
-    /// store keeps a second copy of each partition, with which it undoes an operation that panics.
+    /// Starts a node as [`Self::start`] does, but without a WAL. A write is acknowledged sooner,
+    /// and survives as long as one of the processes that have it does. `store` is emptied, even if
+    /// it is durable. An [`InMemory`](crate::InMemory) store keeps a second copy of each partition,
+    /// with which it undoes an operation that panics.
     ///
     /// # Errors
-    /// [`Error::Start`] when the node does not start. [`Error::Store`] when `store` cannot be emptied.
+    /// [`Error::Start`] when the node does not start. [`Error::Store`] when `store` cannot be
+    /// emptied.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node stops.
@@ -255,8 +267,9 @@ impl<S: Store> Replica<S> {
         builder.start_in_memory().await
     }
 
-    /// Prepares a node like that of [`Self::start`], which can also have [request ids](Self::write_once),
-    /// [change feeds](crate::feed) and further states. Its answers are stored, so they must be serializable.
+    /// Prepares a node as [`Self::start`] would start it, but one that can also have [request
+    /// ids](Self::write_once), [change feeds](crate::feed) and further states. Its answers are
+    /// stored, so they must be serializable.
     ///
     /// `store` is the state `default`. It opens the data that [`Self::start`] has written.
     pub fn builder(options: Options, store: S) -> ReplicaBuilder<S>
@@ -266,10 +279,12 @@ impl<S: Store> Replica<S> {
         ReplicaBuilder::new(options, store, encode_answer())
     }
 
-    /// Returns the same node, with which the state `name` is written and read. `T` is the type of its store.
+    /// Returns a handle to the same node that writes and reads the state `name`. `T` is the type of
+    /// that state's store.
     ///
     /// # Errors
-    /// [`Error::NotConfigured`] when the builder was given no state of this name and type, or has retired it.
+    /// [`Error::NotConfigured`] when the builder was given no state of this name and type, or has
+    /// retired it.
     pub fn state<T: Store>(&self, name: &str) -> Result<Replica<T>, Error> {
         let machine = self.0.engine.machine();
         let found = machine

@@ -1,5 +1,6 @@
 //! A cluster of [`Replica`]s in one process, for the integration tests of an application: see
-//! [`TestCluster::start_application`], and the manual's page "Test your application" for an example.
+//! [`TestCluster::start_application`], and the manual's page "Test your application" for an
+//! example.
 
 mod upgrade;
 
@@ -15,7 +16,8 @@ use crate::protocol::condition::Flaw;
 use crate::replica::Replica;
 use crate::store::Store;
 
-/// A follower may be cut off, or be halted.
+/// How long a test waits for the checks of a replica. They may never finish, because a follower may
+/// be cut off or halted.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[async_trait]

@@ -1,5 +1,6 @@
-//! Durable timers: a state names its next one in [`State::next_timer`](crate::State::next_timer), and [`Timers`] helps
-//! it to find that one. The manual's page "Timers and jobs" has the guarantees.
+//! Durable timers: a state returns its next timer from
+//! [`State::next_timer`](crate::State::next_timer), and [`Timers`] helps the state to find that
+//! timer. The manual's page "Timers and jobs" has the guarantees.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use clusterkit::cluster::UnixMillis;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A time for each of some keys, as a field of a [`State`](crate::State). It is serialized as a map.
+/// A set of keys, each with a time, for use as a field of a [`State`](crate::State). It is
+/// serialized as a map.
 ///
 /// # Examples
 /// ```
@@ -69,7 +71,7 @@ impl<K> Default for Timers<K> {
 }
 
 impl<K: Ord + Clone> Timers<K> {
-    /// Sets the time of `key`, in place of an earlier one.
+    /// Sets the time of `key`, and replaces any time that it had before.
     pub fn set(&mut self, key: K, time: UnixMillis) {
         self.cancel(&key);
         self.times.insert(key.clone(), time);

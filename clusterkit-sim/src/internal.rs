@@ -1,4 +1,5 @@
-//! What ClusterKit's own tests, in the repository's package `sim-lab`, need beyond the API. Any release may change it.
+//! The items beyond the API that ClusterKit's own tests need. These tests are the package
+//! `sim-lab`, in `tests/sim`. Any release may change this module.
 
 pub use crate::coverage::{Cause, begin as begin_checks};
 pub use crate::full::availability::check_served;

@@ -1,18 +1,20 @@
-//! Deterministic simulation testing for ClusterKit: runs a whole cluster in one process, in virtual time, injects
-//! faults and checks invariants, all from one seed.
+//! Deterministic simulation testing for ClusterKit: runs a whole cluster in one process, in virtual
+//! time, injects faults and checks invariants, all from one seed.
 //!
-//! The simulator runs the complete product over a simulated network and simulated disks. It reads no real clock, thread,
-//! socket, disk or source of entropy, so the same seed gives the same [`Trace`]. That needs `--cfg tokio_unstable`: see
-//! [`full`]. All randomness comes from an [`Rng`], which splits into independent named streams.
+//! The simulator runs the complete product over a simulated network and simulated disks. It reads
+//! no real clock, thread, socket, disk or source of entropy, so the same seed gives the same
+//! [`Trace`]. That needs `--cfg tokio_unstable`: see [`full`]. All randomness comes from an
+//! [`Rng`], which splits into independent named streams.
 //!
-//! The result of one seed is a [`SeedOutcome`]. An invariant that does not hold is a [`Violation`], which is a value
-//! and never a panic, because a panic inside a simulated host could stop the runtime. The checkers in [`check`] also
-//! work on histories recorded outside the simulator.
+//! The result of one seed is a [`SeedOutcome`]. An invariant that does not hold is a [`Violation`],
+//! which is a value and never a panic, because a panic inside a simulated host could stop the
+//! runtime. The checkers in [`check`] also work on histories recorded outside the simulator.
 //!
 //! # Testing your application
 //!
-//! Implement [`Program`]: what a node runs, what a client does and which invariants must hold. [`Simulation`] runs it
-//! as a cluster under faults, and shrinks the fault schedule of a failed run to the few faults that cause the failure.
+//! Implement [`Program`]: what a node runs, what a client does and which invariants must hold.
+//! [`Simulation`] runs it as a cluster under faults, and shrinks the fault schedule of a failed run
+//! to the few faults that cause the failure.
 //!
 //! ```
 //! use clusterkit::ClusterKit;
@@ -51,8 +53,9 @@
 //!
 //! The example `failover` of this crate is a complete application with an invariant to check.
 //!
-//! The API is [`Program`], [`Simulation`], the types in their signatures, and the checkers in [`check`]. The rest serves
-//! ClusterKit's own tests: it is internal, and any release may change it.
+//! The API is [`Program`], [`Simulation`], the types in their signatures, and the checkers in
+//! [`check`]. The rest serves ClusterKit's own tests: it is internal, and any release may change
+//! it.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod check;

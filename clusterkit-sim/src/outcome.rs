@@ -55,8 +55,8 @@ impl FromStr for Level {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OpenChecks {
-    /// Partitions whose lost writes are excused: faults destroyed every disk that held them, or an operator forced the
-    /// loss.
+    /// Partitions whose lost writes are excused: faults destroyed every disk that held them, or an
+    /// operator forced the loss.
     pub excused: u64,
     /// Checks that did not run, because the faults broke their assumptions.
     pub skipped: u64,
@@ -146,7 +146,8 @@ impl SeedOutcome {
         }
     }
 
-    /// Returns the check that has found the violation, unless it is one of the application's own.
+    /// Returns the check that has found the violation, or `None` if the violation comes from one of
+    /// the application's own checks.
     pub fn failed_check(&self) -> Option<Checker> {
         Checker::of(&self.violation.as_ref()?.rule)
     }

@@ -20,7 +20,7 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// Returns the root of the run `seed`.
+    /// Returns the root generator of the run with `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::of(xxh3_128_with_seed(b"clusterkit-sim", seed))

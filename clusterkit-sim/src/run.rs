@@ -13,8 +13,9 @@ use crate::{FaultSchedule, SeedOutcome, Trace};
 pub struct RunOptions {
     /// Number of nodes at the start, instead of the number drawn from the seed.
     pub nodes: Option<u32>,
-    /// Number of virtual hours over which the faults are spread, instead of less than a minute. Only at the core level.
-    /// Clocks, leases and heartbeats then have the settings of a wide-area cluster.
+    /// Number of virtual hours over which the faults are spread, instead of less than a minute.
+    /// Only at the core level. Clocks, leases and heartbeats then have the settings of a wide-area
+    /// cluster.
     pub hours: Option<u32>,
     /// Faults to inject, instead of those drawn from the seed.
     pub faults: Option<FaultSchedule>,

@@ -1,7 +1,7 @@
 //! [`Standing`]: changes by an operator that stay in force until the operator reverts them.
 //!
-//! At both levels the simulated operator repeats the reverting command until the state shows it: a command can arrive
-//! late or get lost.
+//! At both levels the simulated operator repeats the reverting command until the state shows it: a
+//! command can arrive late or get lost.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use clusterkit_core::state::ClusterState;
 
 use crate::Fault;
 
-/// A change that the operator has to take back.
+/// A change that the operator has to revert.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "only our own tests use it")]
 pub enum Standing {
@@ -54,7 +54,7 @@ impl Standing {
         }
     }
 
-    /// Returns the adjustment that takes the change back.
+    /// Returns the adjustment that reverts the change.
     pub fn end(&self) -> Adjustment {
         match self {
             Self::Pause(work) => Adjustment::Resume { work: *work },
@@ -68,8 +68,8 @@ impl Standing {
     }
 }
 
-/// Returns a change of the timeouts for copies and cleanups to `limit`, or to the defaults
-/// without one.
+/// Returns a change that sets the timeouts for copies and cleanups to `limit`, or to their defaults
+/// if `limit` is `None`.
 pub fn deadlines(limit: Option<Duration>) -> ConfigChange {
     let first = ClusterConfig::default();
     let limit = limit.map(|limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));

@@ -60,7 +60,8 @@ impl Trace {
         self.begin(at);
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
-        // Writing into a string does not fail. A `Display` that fails has written a part.
+        // Writing into a string does not fail. If a `Display` fails, the part that it has written
+        // is kept.
         let _ = scratch.write_fmt(text);
         self.hash.update(scratch.as_bytes());
         self.keep(at, &scratch);

@@ -18,8 +18,8 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// Returns a violation of `rule`, found at `at`. White space in `detail` becomes single spaces,
-    /// in `rule` hyphens.
+    /// Returns a violation of `rule`, found at `at`. Each run of white space becomes a single space
+    /// in `detail`, and a hyphen in `rule`.
     #[must_use]
     pub fn new(rule: &str, detail: impl fmt::Display, at: Duration) -> Self {
         let words = |text: &str, between: &str| {

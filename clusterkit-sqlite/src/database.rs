@@ -1,8 +1,10 @@
-//! [`Database`]: a connection to the file of one partition, and the transactions of commands and queries on it.
+//! [`Database`]: a connection to the file of one partition, and the transactions of commands and
+//! queries on it.
 //!
-//! Each command has a transaction of its own, which also stores its position. So deferred constraints, `RAISE(ROLLBACK)` and the
-//! segments of a full-text index do not depend on how a replica has grouped the commands. No commit waits for an fsync, because
-//! ClusterKit's WAL has the command.
+//! Each command has a transaction of its own, which also stores its position. So deferred
+//! constraints, `RAISE(ROLLBACK)` and the segments of a full-text index do not depend on how a
+//! replica has batched the commands. No commit waits for an fsync, because ClusterKit's WAL has the
+//! command.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +21,8 @@ use crate::sandbox::{BusyThreads, Mode, Moment, Sandbox, is_fault, refusal};
 
 pub(crate) const POSITION_TABLE: &str = "_clusterkit_position";
 
-/// These are stored data, which the manual's page "Storage and wire formats" defines.
+/// These tables are part of the storage format, which the manual's page "Storage and wire formats"
+/// defines.
 const OWN_TABLES: &str = "
     BEGIN;
     CREATE TABLE _clusterkit_position (id INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, seq INTEGER \
@@ -30,7 +33,8 @@ const OWN_TABLES: &str = "
     );
     COMMIT;";
 
-/// The sizes are small, because a node has many files. Without a temporary directory, journals and sorts stay in memory.
+/// The sizes are small, because a node has many files. Temporary journals and sorts stay in memory,
+/// so no temporary directory is needed.
 const SETTINGS: &str = "
     PRAGMA synchronous = NORMAL;
     PRAGMA wal_autocheckpoint = 1000;
@@ -38,7 +42,8 @@ const SETTINGS: &str = "
     PRAGMA temp_store = MEMORY;
     PRAGMA foreign_keys = ON;";
 
-/// The comments keep the application from finding these in the cache of statements, past the authorizer.
+/// The SQL comments keep the application from finding these statements in the statement cache,
+/// which would bypass the authorizer.
 const BEGIN: &str = "BEGIN -- ClusterKit";
 const COMMIT: &str = "COMMIT -- ClusterKit";
 const ROLLBACK: &str = "ROLLBACK -- ClusterKit";
@@ -54,14 +59,15 @@ pub(crate) struct Setup {
     pub(crate) busy: Arc<BusyThreads>,
 }
 
-/// The outer error is a fault of this machine. Every replica gets the inner one.
+/// The outer error is a fault of this machine. The inner error is deterministic: every replica gets
+/// it.
 pub(crate) type Outcome<T> = rusqlite::Result<rusqlite::Result<T>>;
 
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) sql: Connection,
     pub(crate) sandbox: Sandbox,
-    /// Whether it has the triggers of `indexed_times`.
+    /// Whether this connection has the triggers of `indexed_times`.
     is_guarded: bool,
 }
 
@@ -84,14 +90,16 @@ impl Database {
         })
     }
 
-    /// Gives an empty file our tables. Returns false if it has others, and not ours.
+    /// Creates ClusterKit's tables in an empty file. Returns false if the file has other tables,
+    /// but not ClusterKit's.
     pub(crate) fn adopt(&self) -> rusqlite::Result<bool> {
         let count = "SELECT count(*), count(*) FILTER (WHERE name = ?) FROM sqlite_schema";
         let (all, own): (u32, u32) = self
             .sql
             .query_row(count, [POSITION_TABLE], |row| row.try_into())?;
         if all == 0 {
-            // Even a small command writes three pages, so their size bounds the rate. With the vacuum, deleted rows leave a full disk.
+            // Even a small command writes three pages, so the page size limits the write rate. With
+            // auto-vacuum, deleting rows frees space on a full disk.
             self.sql
                 .execute_batch("PRAGMA page_size = 1024; PRAGMA auto_vacuum = FULL")?;
             self.sql.pragma_update(None, "journal_mode", "WAL")?;
@@ -112,7 +120,8 @@ impl Database {
             .optional()
     }
 
-    /// This also gives `last_insert_rowid()` and `changes()` values that do not depend on the past of the connection.
+    /// Stores `position`. This also gives `last_insert_rowid()` and `changes()` values that do not
+    /// depend on the history of the connection.
     pub(crate) fn set_position(&self, position: Position) -> rusqlite::Result<()> {
         let mut statement = self.sql.prepare_cached(SET_POSITION)?;
         statement
@@ -152,7 +161,8 @@ impl Database {
         }
     }
 
-    /// SQLite reports that as a full disk.
+    /// Returns whether an `AUTOINCREMENT` column has reached the largest integer. SQLite reports
+    /// that condition as a full disk.
     fn has_no_id_left(&self) -> bool {
         let exhausted = "SELECT 1 FROM sqlite_sequence WHERE seq = ?";
         self.sql
@@ -160,7 +170,7 @@ impl Database {
             .is_ok()
     }
 
-    /// Runs a command. Only one that succeeds stores its `position`.
+    /// Runs a command. Its `position` is stored only if it succeeds.
     pub(crate) fn command<T>(
         &mut self,
         position: Position,

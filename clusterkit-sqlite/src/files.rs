@@ -1,6 +1,8 @@
-//! [`Files`]: the databases of a node, of which only so many are open. It is the only place that touches the file system itself.
+//! [`Files`]: the databases of a node, of which only a limited number are open at a time. It is the
+//! only place that accesses the file system directly.
 //!
-//! Whoever uses, closes or deletes a file holds the lock of its [`File`], and waits for no other one meanwhile.
+//! A thread that uses, closes or deletes a file holds the lock of its [`File`], and does not wait
+//! for another file's lock meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,13 +22,14 @@ use crate::sandbox::{is_damage, lock};
 #[derive(Debug)]
 pub(crate) struct Files {
     directory: OsDirectory,
-    /// It is made once, so that a data directory that was deleted does not come back.
+    /// Whether the directory has been created. It is created only once, so that a data directory
+    /// that was deleted does not come back.
     is_made: OnceLock<()>,
     setup: Setup,
     pub(crate) migrations: Migrations,
     open_max: usize,
     all: Mutex<BTreeMap<PartitionId, Arc<Mutex<File>>>>,
-    /// The files that may have a connection, each with the number of its last use.
+    /// The files that may have a connection, each with the sequence number of its last use.
     open: Mutex<BTreeMap<PartitionId, u64>>,
     uses: AtomicU64,
     pub(crate) damaged: Mutex<BTreeSet<PartitionId>>,
@@ -37,7 +40,7 @@ pub(crate) struct Files {
 #[derive(Debug, Default)]
 struct File {
     database: Option<Database>,
-    /// Whether this process has read the file, or has found none.
+    /// Whether this process has read the file, or has found that it does not exist.
     is_known: bool,
     exists: bool,
     progress: Progress,
@@ -45,11 +48,12 @@ struct File {
     durable: Option<Position>,
 }
 
-/// What to do while all open files are in use.
+/// What to do when the limit of open files is reached and all of them are in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WhenFull {
     Wait,
-    /// For the one thread that applies the commands of all partitions.
+    /// Exceeds the limit. This is for the single thread that applies the commands of all
+    /// partitions.
     Exceed,
 }
 
@@ -140,7 +144,7 @@ impl Files {
             }
             match when_full {
                 WhenFull::Exceed => may_exceed = true,
-                // The file that was taken last is the least likely to have a slow query.
+                // The file that was acquired last is the least likely to have a slow query.
                 WhenFull::Wait => {
                     if let Some((_, newest)) = candidates.last() {
                         drop(lock(&self.file(*newest)));
@@ -174,7 +178,8 @@ impl Files {
         }
     }
 
-    /// Names the file in `error`, and records damage.
+    /// Adds the path of the file to `error`, and records the partition as damaged if the error
+    /// shows damage.
     pub(crate) fn explain(
         &self,
         partition: PartitionId,
@@ -201,7 +206,8 @@ impl Files {
         Some(self.path(partition, "").metadata().ok()?.len())
     }
 
-    /// Returns the position that would survive a power failure, after an fsync if `must_sync`.
+    /// Returns the position that would survive a power failure. If `must_sync` is set, it does an
+    /// fsync first.
     pub(crate) fn durable(
         &self,
         partition: PartitionId,
@@ -214,7 +220,8 @@ impl Files {
         }
         drop(known);
         self.with(partition, WhenFull::Wait, |handle| {
-            // A start asks for every partition in turn, and a full disk has no room for all their journals.
+            // At startup, the node asks for every partition in turn, and a full disk has no room
+            // for all their journals.
             if !must_sync {
                 handle.close();
             }
@@ -235,7 +242,8 @@ impl Files {
                 .set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         }
         handle.close();
-        // The database first: SQLite discards a journal without one, but would take a database without its journal for older data.
+        // The database is deleted first. SQLite discards a journal that has no database, but it
+        // would accept a database without its journal, and so serve older data.
         for suffix in ["", "-wal", "-shm", "-journal"] {
             let removed = unless_missing(std::fs::remove_file(self.path(partition, suffix)));
             if removed
@@ -310,7 +318,7 @@ impl Handle<'_> {
 
     /// Returns a second connection, in a transaction that sees the current data.
     pub(crate) fn reader(&mut self) -> Result<Database, StoreError> {
-        // A connection that only reads could not recover the journal, nor delete it.
+        // A read-only connection could neither recover the journal nor delete it.
         self.database()?;
         let path = self.files.path(self.partition, "");
         let reader = Database::open(&path, OpenFlags::SQLITE_OPEN_READ_ONLY, &self.files.setup)?;
@@ -323,7 +331,8 @@ impl Handle<'_> {
         self.file.database = None;
     }
 
-    /// Closes the connection, so that the next one has no past. It leaves the journal, which spares two fsyncs.
+    /// Closes the connection, so that the next connection starts without any state. The journal
+    /// stays, which saves two fsyncs.
     pub(crate) fn reset(&mut self) -> Result<(), StoreError> {
         if let Some(database) = self.file.database.take() {
             database
@@ -365,10 +374,12 @@ impl Handle<'_> {
         Ok(())
     }
 
-    /// Makes all commits durable. They are in SQLite's journal, or SQLite has synced the database before it has reused or deleted that.
+    /// Makes all commits durable by syncing SQLite's journal. A commit is either in that journal,
+    /// or SQLite synced the database before it reused or deleted the journal.
     pub(crate) fn sync(&mut self) -> Result<(), StoreError> {
         if self.file.durable != self.file.applied {
-            // Closing another descriptor of the database would release SQLite's locks. The journal has none.
+            // Closing another descriptor of the database file would release SQLite's locks. The
+            // journal has no locks, so it is safe to open.
             let path = self.files.path(self.partition, "-wal");
             let journal = unless_missing(std::fs::File::options().write(true).open(path))?;
             journal.map_or(Ok(()), |journal| journal.sync_data())?;

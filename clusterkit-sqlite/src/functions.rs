@@ -1,6 +1,8 @@
-//! Replaces SQLite's functions for time and chance, so that they read the entry. The local time zone is UTC.
+//! Replaces SQLite's functions for time and randomness, so that they take their values from the log
+//! entry. The local time zone is UTC.
 //!
-//! SQLite still computes the dates: the replacements pass their arguments to another connection, which has its own functions.
+//! SQLite still computes the dates: the replacements pass their arguments to another connection,
+//! which has SQLite's original functions.
 
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{ToSqlOutput, Value, ValueRef};
@@ -11,7 +13,8 @@ use crate::sandbox::{Run, Sandbox, refusal};
 /// The longest value and the longest row, in bytes: twice the largest command.
 pub(crate) const VALUE_MAX_BYTES: i32 = 16 << 20;
 
-/// Each with the indexes of its time values. Modifiers follow them.
+/// SQLite's time functions, each with the indexes of the arguments that are time values. The
+/// arguments after those are modifiers.
 pub(crate) const TIME_FUNCTIONS: [(&str, &[usize]); 7] = [
     ("date", &[0]),
     ("datetime", &[0]),
@@ -96,7 +99,7 @@ fn compute_time(
     let implied = (times == [call.len()]).then_some(ValueRef::Text(b"now"));
     let mut arguments = Vec::new();
     for (index, value) in given.chain(implied).enumerate() {
-        // SQLite reads a blob as text, and stops at a zero.
+        // SQLite reads a blob as text, and stops at a zero byte.
         let word = value.as_bytes().unwrap_or_default();
         let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
         let is = |known: &str| word.eq_ignore_ascii_case(known.as_bytes());
@@ -132,7 +135,8 @@ fn plain(select: &str, arguments: &[ToSqlOutput<'_>]) -> rusqlite::Result<Value>
             .expect("invariant: there is memory for an empty database");
         let mut statement = sql.prepare_cached(select)?;
         statement.query_row(params_from_iter(arguments), |row| {
-            // The format of `strftime` may be any bytes.
+            // The format string of `strftime` may contain any bytes, so the result may not be valid
+            // UTF-8.
             Ok(match row.get_ref(0)? {
                 ValueRef::Text(text) => Value::Text(String::from_utf8_lossy(text).into()),
                 other => other.into(),

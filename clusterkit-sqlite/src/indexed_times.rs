@@ -1,8 +1,9 @@
 //! Keeps the current time out of indexes and generated columns.
 //!
-//! With an index on `date(day)`, a row whose `day` is `'now'` could not be found again. SQLite refuses such a row, but `functions`
-//! has replaced the code that does so, and a replacement is not told who calls it. So a temporary trigger evaluates these
-//! expressions again for each changed row, if its command has used `'now'` at all.
+//! With an index on `date(day)`, a row whose `day` is `'now'` could not be found again. SQLite
+//! refuses such a row, but `functions` has replaced the code that does so, and a replacement is not
+//! told who calls it. So a temporary trigger evaluates these expressions again for each changed
+//! row, if its command has used `'now'` at all.
 
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
@@ -31,7 +32,7 @@ pub(crate) fn install(sql: &Connection, sandbox: &Sandbox) -> rusqlite::Result<(
     })
 }
 
-/// Creates the triggers on this connection. A migration must not meet them.
+/// Creates the triggers on this connection. A migration must not run on a connection that has them.
 pub(crate) fn guard_rows(sql: &Connection) -> rusqlite::Result<()> {
     for (number, computed) in find(sql)?.into_iter().enumerate() {
         let mut columns = sql.prepare("SELECT name FROM pragma_table_xinfo(?)")?;
@@ -75,7 +76,8 @@ pub(crate) fn check_rows(sql: &Connection, sandbox: &Sandbox) -> rusqlite::Resul
         filter,
     } in find(sql)?
     {
-        // The offset keeps SQLite from taking the values out of the index.
+        // The `OFFSET` keeps SQLite from reading the values from the index instead of computing
+        // them.
         let table = quoted(&table);
         let rows = format!("(SELECT * FROM {table} LIMIT -1 OFFSET 0) AS {table}");
         let mut select = sql.prepare(&format!("SELECT {expressions} FROM {rows} {filter}"))?;
@@ -98,7 +100,7 @@ fn find(sql: &Connection) -> rusqlite::Result<Vec<Computed>> {
         } else {
             (generated_expressions(&text), "")
         };
-        // A line break ends a comment.
+        // The line breaks end any SQL comment at the end of an expression.
         let expressions = expressions.join("\n, ") + "\n";
         let filter = format!("{filter}\n");
         let calls = masked(&format!("{expressions}{filter}")).replace(char::is_whitespace, "");
@@ -145,7 +147,8 @@ fn without_last_word<'a>(text: &'a str, word: &str) -> Option<&'a str> {
     (!rest.ends_with(|last: char| last.is_ascii_alphanumeric() || last == '_')).then_some(rest)
 }
 
-/// Returns the offset of the first `,` or `)` from `start` on that is in no further parentheses.
+/// Returns the offset of the first `,` or `)` from `start` on that is not inside nested
+/// parentheses.
 fn end_of_term(mask: &str, start: usize) -> usize {
     let mut depth = 0_usize;
     let ends = mask[start..].bytes().position(|byte| match (byte, depth) {
@@ -158,7 +161,9 @@ fn end_of_term(mask: &str, start: usize) -> usize {
     ends.map_or(mask.len(), |length| start + length)
 }
 
-/// Returns `text` at the same offsets, in lower case, with spaces for its comments, `"` for all that is quoted, and `_` for all that is not ASCII.
+/// Returns a mask of `text` with the same byte offsets. The mask is in lower case, and has spaces
+/// in place of comments, `"` in place of everything that is quoted, and `_` in place of every byte
+/// that is not ASCII.
 fn masked(text: &str) -> String {
     let mut mask = String::with_capacity(text.len());
     while let Some(rest) = text

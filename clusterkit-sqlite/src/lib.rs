@@ -1,7 +1,9 @@
-//! Sharded, replicated SQLite: a [`Store`](clusterkit_replica::Store) with one database for each partition.
+//! Sharded, replicated SQLite: a [`Store`](clusterkit_replica::Store) with one database for each
+//! partition.
 //!
-//! An application implements [`Schema`] with its migrations and its commands. Every replica of a partition runs the same commands
-//! in the same order, each in a transaction of its own. The manual's page "SQLite" has the guarantees and the limits.
+//! An application implements [`Schema`] with its migrations and its commands. Every replica of a
+//! partition runs the same commands in the same order, each in a transaction of its own. The
+//! manual's page "SQLite" has the guarantees and the limits.
 //!
 //! ```
 //! use clusterkit_replica::typed::{TypedAnswer, TypedCommand};
@@ -48,11 +50,12 @@
 //! }
 //! ```
 //!
-//! It has no transactions and no joins across partitions.
+//! There are no transactions and no joins across partitions.
 
-// Each module uses only those in the groups above it.
+// Each module uses only modules from the groups above it.
 
-// What keeps replicas equal: the rules for the application's SQL, and the time and chance that it sees.
+// What keeps replicas equal: the rules for the application's SQL, and the time and randomness that
+// this SQL sees.
 mod functions;
 mod indexed_times;
 mod sandbox;

@@ -1,7 +1,9 @@
-//! [`Migrations`]: those of this build, and how a partition gets them. Its file has a row for each one that it has tried.
+//! [`Migrations`]: the migrations of this build, and how they are applied to a partition. The
+//! partition's file has a row for each migration that it has attempted.
 //!
-//! A migration that fails on the data leaves its error in that row. The partition tries it again before a later command, which the
-//! times of the entries choose, so that all replicas succeed before the same one.
+//! A migration that fails on the data leaves its error in that row. The partition retries the
+//! migration before a later command. The timestamps of the entries determine which command that is,
+//! so the migration succeeds before the same command on all replicas.
 
 use clusterkit_replica::UnixMillis;
 use rusqlite::fallible_iterator::FallibleIterator as _;
@@ -14,23 +16,24 @@ use crate::sandbox::{Mode, Moment, refusal};
 
 pub(crate) const MIGRATIONS_TABLE: &str = "_clusterkit_migrations";
 
-/// Enough for a partition of some hundred million rows. A migration that never ends takes minutes to get here.
+/// The step limit of a migration. It is enough for a partition of a few hundred million rows. A
+/// migration that never ends takes minutes to reach it.
 const STEPS_MAX: u64 = 5_000_000_000;
 
-/// The backoff after a failure begins with a second, and doubles so often.
+/// The backoff after a failure begins at one second, and doubles at most this many times.
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
-/// The error in a row has at most so many characters.
+/// The maximum number of characters of the error in a row.
 const ERROR_MAX_CHARS: usize = 200;
 
 #[derive(Debug)]
 pub(crate) struct Migrations(Vec<String>);
 
-/// How far a partition has come.
+/// How far a partition has come with its migrations.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
     pub(crate) applied: u32,
-    /// That of the next migration.
+    /// The failure of the next migration, if it has been attempted and has failed.
     pub(crate) failure: Option<Failure>,
 }
 
@@ -62,8 +65,9 @@ impl Progress {
 }
 
 impl Migrations {
-    /// A checkout on another system may have other line breaks, and an editor may add a BOM. Partitions store the hash
-    /// of the result, so this normalisation can never change.
+    /// Normalises the texts of the migrations, because a checkout on another system may have other
+    /// line breaks, and an editor may add a BOM. Partitions store the hash of the result, so this
+    /// normalisation can never change.
     pub(crate) fn new(texts: &[&str]) -> Self {
         let clean = |text: &&str| {
             text.trim_start_matches('\u{feff}')
@@ -78,7 +82,8 @@ impl Migrations {
         Some(xxh3_64(text.as_bytes()).cast_signed())
     }
 
-    /// Checks that this build has the migration `number` as a partition has had it.
+    /// Checks that the migration `number` of this build has the `hash` that a partition has
+    /// recorded for it.
     pub(crate) fn check(&self, number: i64, hash: i64) -> Result<(), String> {
         match self.hash(number) {
             Some(own) if own == hash => Ok(()),
@@ -93,7 +98,8 @@ impl Migrations {
         }
     }
 
-    /// Reads the progress of a partition. The inner error says that the partition is from a build with other migrations.
+    /// Reads the progress of a partition. The inner error says that the partition is from a build
+    /// with other migrations.
     pub(crate) fn progress(&self, sql: &Connection) -> rusqlite::Result<Result<Progress, String>> {
         let mut select = sql.prepare(
             "SELECT number, hash, error, attempts, retry_at FROM _clusterkit_migrations ORDER BY 1",
@@ -116,8 +122,9 @@ impl Migrations {
         Ok(Ok(progress))
     }
 
-    /// Tries the migration after `progress`, and records the outcome. Only a new connection is the same on all replicas, so `database`
-    /// must be one, and is of no use afterwards. Errors are faults of this machine.
+    /// Attempts the next migration after `progress`, and records the outcome. Only a new connection
+    /// is in the same state on all replicas, so `database` must be a new connection, and must not
+    /// be used afterwards. A returned error is a fault of this machine.
     pub(crate) fn attempt(
         &self,
         database: &Database,
@@ -176,7 +183,7 @@ impl Migrations {
     }
 }
 
-/// Returns the text of `error`, without the SQL that rusqlite adds to some.
+/// Returns the text of `error`, without the SQL that rusqlite adds to some errors.
 pub(crate) fn describe(error: &rusqlite::Error) -> String {
     match error {
         rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),

@@ -1,7 +1,9 @@
-//! The pages of a snapshot, and what can be done with one without a database. `snapshot` writes them, and `restore` reads them.
+//! The pages of a snapshot, and the operations on a page that need no database. `snapshot` writes
+//! the pages, and `restore` reads them.
 //!
-//! They are stored data, which the manual's page "Storage and wire formats" defines. They have rows, and not SQLite's own pages, so that
-//! replicas can be compared and a partition can be split.
+//! The pages are part of the storage format, which the manual's page "Storage and wire formats"
+//! defines. They contain rows, and not SQLite's own pages, so that replicas can be compared and a
+//! partition can be split.
 
 use bytes::Bytes;
 use clusterkit_base::codec;
@@ -15,17 +17,19 @@ const MAGIC: &[u8] = b"clusterkit-sqlite-1";
 
 pub(crate) const SEQUENCE_TABLE: &str = "sqlite_sequence";
 
-/// The shadow tables that FTS5 can rebuild from the content.
+/// The name suffixes of the shadow tables that FTS5 can rebuild from the content.
 const INDEX_SUFFIXES: [&str; 4] = ["_config", "_data", "_docsize", "_idx"];
 
-/// A snapshot has the schema, the rows of each table, and the end.
+/// A part of a snapshot. A snapshot consists of the schema, the rows of each table, and an end
+/// marker.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Part {
-    /// In the order of their creation, on which the order of triggers and the choice of indexes depend.
+    /// The objects of the schema in the order of their creation, on which the order of triggers and
+    /// the choice of indexes depend.
     Schema(Vec<Object>),
     Rows(Rows),
     End {
-        /// Whether rows were left out, which the full-text indexes still have.
+        /// Whether a split has removed rows that the full-text indexes still contain.
         is_split: bool,
     },
 }
@@ -40,16 +44,17 @@ pub(crate) struct Object {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Rows {
     pub(crate) table: String,
-    /// Whether a virtual table keeps its data in it.
+    /// Whether this is a shadow table, in which a virtual table keeps its data.
     pub(crate) is_shadow: bool,
-    /// Whether these are the first rows of the table, which replace those that SQLite has put there.
+    /// Whether these are the first rows of the table, which replace any rows that SQLite has put
+    /// there.
     pub(crate) is_first: bool,
-    /// With the rowid, and without generated columns.
+    /// The column names, including the rowid, and without generated columns.
     pub(crate) columns: Vec<String>,
     pub(crate) rows: Vec<Vec<Cell>>,
 }
 
-/// Text need not be UTF-8, and a real number keeps its bits.
+/// One value of a row. Text need not be UTF-8, and a real number keeps its exact bits.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Cell {
     #[serde(rename = "n")]
@@ -89,7 +94,7 @@ impl rusqlite::ToSql for Cell {
 }
 
 impl Cell {
-    /// Returns about how much memory it takes.
+    /// Returns approximately how much memory the cell takes.
     pub(crate) const fn size(&self) -> usize {
         match self {
             Self::Text(bytes) | Self::Blob(bytes) => size_of::<Self>() + bytes.len(),
@@ -99,7 +104,7 @@ impl Cell {
 }
 
 impl Object {
-    /// Returns the definition in lower case and without spaces, if it is that of an FTS5 table.
+    /// Returns the definition in lower case and without spaces, if it defines an FTS5 table.
     pub(crate) fn full_text_definition(&self) -> Option<String> {
         let text = self
             .sql
@@ -144,7 +149,8 @@ pub(crate) fn decode(page: &[u8], migrations: &Migrations) -> Result<Vec<Part>, 
     Ok(parts)
 }
 
-/// Removes the rows for whose routing key `belongs` is false. `keys` has the column of each table.
+/// Removes the rows for whose routing key `belongs` is false. `keys` names the routing key's column
+/// for each table.
 pub(crate) fn retain(
     part: &mut Part,
     keys: &[(&str, Option<&str>)],

@@ -1,6 +1,7 @@
 //! Adds the [pages](crate::pages) of a snapshot to a new file.
 //!
-//! The rows have passed their triggers and constraints already, so those are off. The indexes exist before the rows, so nothing is sorted.
+//! The rows have already passed their triggers and constraints, so both are disabled. The indexes
+//! are created before the rows are inserted, so nothing has to be sorted.
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, params_from_iter};
@@ -9,7 +10,7 @@ use crate::pages::{Object, Part, Rows};
 use crate::sandbox::{quoted, refusal};
 use crate::snapshot;
 
-/// Adds one page. Afterwards, `sql` is of use only for further ones.
+/// Adds one page. Afterwards, `sql` may be used only to add further pages.
 pub(crate) fn add_page(sql: &Connection, parts: &[Part]) -> rusqlite::Result<()> {
     sql.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
     // Otherwise shadow tables cannot be written.
@@ -33,7 +34,7 @@ fn create(sql: &Connection, object: &Object) -> rusqlite::Result<()> {
             object.name
         )));
     }
-    // A virtual table has created its shadow tables.
+    // The object may exist already, because a virtual table creates its own shadow tables.
     let mut known =
         sql.prepare_cached("SELECT 1 FROM sqlite_schema WHERE type = ? AND name = ?")?;
     if !known.exists([&object.kind, &object.name])? {
@@ -57,7 +58,8 @@ fn insert(sql: &Connection, part: &Rows) -> rusqlite::Result<()> {
         .try_for_each(|row| insert.execute(params_from_iter(row)).map(drop))
 }
 
-/// Rebuilds the full-text indexes from their content, on a connection that has not seen the restore.
+/// Rebuilds the full-text indexes from their content, on a connection that has not seen the
+/// restore.
 pub(crate) fn rebuild_indexes(sql: &Connection) -> rusqlite::Result<()> {
     for object in snapshot::objects(sql)? {
         if object.full_text_definition().is_some() {

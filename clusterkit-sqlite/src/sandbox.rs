@@ -1,5 +1,6 @@
-//! [`Sandbox`]: the rules under which the application's SQL runs on a connection. They refuse what could differ between replicas,
-//! and count steps. `functions` gives that SQL its time and its chance.
+//! [`Sandbox`]: the rules under which the application's SQL runs on a connection. They refuse
+//! whatever could differ between replicas, and count the steps of SQLite's virtual machine.
+//! `functions` provides that SQL with time and randomness.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
@@ -10,13 +11,14 @@ use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization, Transactio
 use rusqlite::{Connection, Error, ErrorCode, ffi};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The beginning of the names of our own tables.
+/// The prefix of the names of ClusterKit's own tables.
 pub(crate) const OWN_PREFIX: &str = "_clusterkit";
 
-/// Steps are counted in units of so many.
+/// Steps are counted in units of this many steps.
 const STEPS_PER_CHECK: u16 = 100;
 
-/// These describe the build of SQLite, or the past of a connection.
+/// These functions could differ between replicas, because they describe the build of SQLite or the
+/// history of a connection.
 const UNEQUAL_FUNCTIONS: [&str; 7] = [
     "fts5_source_id",
     "load_extension",
@@ -27,7 +29,7 @@ const UNEQUAL_FUNCTIONS: [&str; 7] = [
     "total_changes",
 ];
 
-/// These change nothing beyond the transaction, whatever their argument.
+/// These pragmas change nothing beyond the transaction, whatever their argument.
 const HARMLESS_PRAGMAS: [&str; 11] = [
     "defer_foreign_keys",
     "foreign_key_check",
@@ -42,19 +44,21 @@ const HARMLESS_PRAGMAS: [&str; 11] = [
     "table_xinfo",
 ];
 
-/// The full-text and R*Tree modules read these.
+/// The full-text and R*Tree modules read these pragmas.
 const READABLE_PRAGMAS: [&str; 2] = ["data_version", "page_size"];
 
-/// Whose SQL runs.
+/// The kind of SQL that runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     Migration,
     Command,
-    /// With its timeout. Only one replica runs it, so that may depend on the machine.
+    /// A query, with its timeout. Only one replica runs a query, so whether it times out may depend
+    /// on the machine.
     Query(Duration),
 }
 
-/// What a run of the application's SQL gets in place of a clock and of chance.
+/// The time and the random seed that a run of the application's SQL gets, in place of a real clock
+/// and real randomness.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     pub(crate) time: UnixMillis,
@@ -81,7 +85,8 @@ impl Moment {
     }
 }
 
-/// The threads whose SQL has made steps since the node has last asked. They are slow, and do not hang.
+/// The threads whose SQL has made progress since the node last asked. Such threads are slow, but do
+/// not hang.
 #[derive(Debug, Default)]
 pub(crate) struct BusyThreads(Mutex<Vec<ThreadId>>);
 
@@ -99,7 +104,8 @@ impl BusyThreads {
     }
 }
 
-/// Clones share everything. Outside [`Self::run`], the connection has no rules.
+/// The rules of one connection. Clones share all state. Outside [`Self::run`], the connection has
+/// no rules.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sandbox(Arc<Mutex<Option<Run>>>);
 
@@ -109,7 +115,8 @@ pub(crate) struct Run {
     pub(crate) moment: Moment,
     steps_left: u64,
     begun: Instant,
-    /// Whether a function has been given the time value `'now'`, and whether that is an error: see `indexed_times`.
+    /// Whether a function has been given the time value `'now'`, and whether that is an error: see
+    /// `indexed_times`.
     pub(crate) has_used_now: bool,
     pub(crate) refuses_now: bool,
     /// Why the last statement was not authorized.
@@ -117,7 +124,7 @@ pub(crate) struct Run {
     breach: Option<Breach>,
 }
 
-/// A rule whose breach fails a run, even if the application ignores the error.
+/// A breach of a rule that fails a run, even if the application ignores the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Breach {
     Steps,
@@ -164,7 +171,8 @@ impl Sandbox {
             stops == Some(true)
         };
         sql.progress_handler(STEPS_PER_CHECK.into(), Some(must_stop));
-        // After an error that has ended the transaction, each further statement would commit by itself.
+        // Refuse commits during a run. After an error that has ended the transaction, each further
+        // statement would otherwise commit by itself.
         let own = sandbox.clone();
         sql.commit_hook(Some(move || own.with_run(|_| ()).is_some()));
         let own = sandbox.clone();
@@ -181,7 +189,8 @@ impl Sandbox {
         lock(&self.0).as_mut().map(work)
     }
 
-    /// Runs `work` under the rules of `mode`. After a panic, they stay until the connection is closed.
+    /// Runs `work` under the rules of `mode`. After a panic, the rules stay in force until the
+    /// connection is closed.
     pub(crate) fn run<T>(
         &self,
         mode: Mode,
@@ -242,7 +251,7 @@ fn authorize(mode: Mode, action: AuthAction<'_>) -> Result<Authorization, String
         {
             unequal("dbstat")
         }
-        // It reads as NULL.
+        // The column reads as NULL.
         AuthAction::Read {
             table_name: "sqlite_master",
             column_name: "rootpage",
@@ -279,7 +288,8 @@ fn authorize(mode: Mode, action: AuthAction<'_>) -> Result<Authorization, String
             {
                 Ok(Authorization::Allow)
             } else if is_migration {
-                // Dumps and generated migrations set up their connection.
+                // Dumps and generated migrations contain pragmas that set up their connection, so
+                // these are ignored and not refused.
                 Ok(Authorization::Ignore)
             } else {
                 unequal(&format!("PRAGMA {pragma_name}"))
@@ -316,7 +326,8 @@ pub(crate) fn refusal(reason: String) -> Error {
     Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CONSTRAINT), Some(reason))
 }
 
-/// Returns whether `error` concerns this machine or its file. Every replica gets any other error.
+/// Returns whether `error` concerns this machine or its file. Any other error is deterministic:
+/// every replica gets it.
 pub(crate) fn is_fault(error: &Error) -> bool {
     let is_of_machine = matches!(
         error.sqlite_error_code(),
@@ -337,7 +348,8 @@ pub(crate) fn is_fault(error: &Error) -> bool {
 
 pub(crate) fn is_damage(error: &Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
-        // A full-text index reports that when the application has not kept it in step with its content.
+        // A full-text index reports this code when the application has not kept the index
+        // consistent with its content.
         let is_of_index = error.extended_code == ffi::SQLITE_CORRUPT_VTAB;
         matches!(
             error.code,
@@ -350,7 +362,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns `name` as an identifier of SQL.
+/// Returns `name` as a quoted SQL identifier.
 pub(crate) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }

@@ -1,6 +1,8 @@
-//! [`Dump`]: reads the [pages](crate::pages) of a partition in a transaction of its own, while commands continue.
+//! [`Dump`]: reads the [pages](crate::pages) of a partition in a transaction of its own, while
+//! commands continue.
 //!
-//! A cursor of rusqlite borrows its connection, so a thread holds both. It reads a page only when one is asked for.
+//! A cursor of rusqlite borrows its connection, so a dedicated thread holds both. That thread reads
+//! a page only on request.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
@@ -13,7 +15,7 @@ use crate::database::{Database, POSITION_TABLE};
 use crate::pages::{self, Cell, Object, Part, Rows, SEQUENCE_TABLE};
 use crate::sandbox::{OWN_PREFIX, quoted};
 
-/// A column may take any of these names.
+/// The names of the rowid. An ordinary column may have taken any of them.
 const ROWID_NAMES: [&str; 3] = ["_rowid_", "rowid", "oid"];
 
 type Page = Result<Option<Bytes>, StoreError>;
@@ -22,19 +24,21 @@ type Page = Result<Option<Bytes>, StoreError>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Restore,
-    /// It lacks the definitions of shadow tables, whose text depends on whether their table was renamed or restored.
+    /// The snapshot is for comparing replicas. It omits the definitions of shadow tables, whose
+    /// text depends on whether their table was renamed or restored.
     Compare,
 }
 
 pub(crate) struct Dump {
-    /// Takes the size of each page. The thread ends without it.
+    /// Requests each page by sending its size. The thread ends when this sender is dropped.
     requests: Option<Sender<usize>>,
     pages: Receiver<Page>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Dump {
-    /// `database` is in a transaction that has read something. `explain` gets the errors of SQLite.
+    /// Starts the thread. `database` must be in a transaction that has already read something.
+    /// `explain` converts the errors of SQLite.
     pub(crate) fn start(
         database: Database,
         purpose: Purpose,
@@ -82,7 +86,7 @@ impl Snapshot for Dump {
 impl Drop for Dump {
     fn drop(&mut self) {
         self.requests = None;
-        // Afterwards the file is closed.
+        // Wait for the thread, so that the file is closed afterwards.
         drop(self.thread.take().map(JoinHandle::join));
     }
 }
@@ -100,7 +104,7 @@ struct Writer {
     requested: Receiver<usize>,
     sender: Sender<Page>,
     parts: Vec<Part>,
-    /// The bytes that the current page still takes.
+    /// The number of bytes that still fit into the current page.
     room: usize,
 }
 
@@ -121,7 +125,8 @@ impl Writer {
                     .any(|table| table.is_shadow && table.name == object.name)
             });
         }
-        // SQLite keeps this table after the last one that needs it was dropped, and a restore cannot create it.
+        // SQLite keeps `sqlite_sequence` after the last table that needs it was dropped, and a
+        // restore cannot create it.
         let counts = |object: &Object| object.sql.to_ascii_uppercase().contains("AUTOINCREMENT");
         tables.retain(|table| table.name != SEQUENCE_TABLE || objects.iter().any(counts));
         self.parts.push(Part::Schema(objects));
@@ -159,7 +164,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Sends the page, and waits until the next one is asked for.
+    /// Sends the page, and waits until the next page is requested.
     fn send_page(&mut self) -> Result<(), StoreError> {
         let page = pages::encode(&std::mem::take(&mut self.parts))?;
         drop(self.sender.send(Ok(Some(page))));
@@ -168,7 +173,7 @@ impl Writer {
     }
 }
 
-/// Returns the definitions that are the application's.
+/// Returns the definitions of the application's schema objects.
 pub(crate) fn objects(sql: &Connection) -> rusqlite::Result<Vec<Object>> {
     let mut select = sql.prepare(
         "SELECT type, name, sql FROM sqlite_schema
@@ -182,7 +187,8 @@ pub(crate) fn objects(sql: &Connection) -> rusqlite::Result<Vec<Object>> {
     objects.collect()
 }
 
-/// Returns the tables that have rows of their own. The counters of `AUTOINCREMENT` are last, because inserts change them.
+/// Returns the tables that have rows of their own. The counters of `AUTOINCREMENT` are last,
+/// because inserts change them.
 fn tables(sql: &Connection) -> rusqlite::Result<Vec<Table>> {
     let mut select = sql.prepare(
         "SELECT name, type = 'shadow', NOT wr FROM pragma_table_list
@@ -201,7 +207,8 @@ fn tables(sql: &Connection) -> rusqlite::Result<Vec<Table>> {
     tables.collect()
 }
 
-/// Returns the stored columns of `table`, and the statement that reads them in the order of the table's own tree.
+/// Returns the stored columns of `table`, and the statement that reads them in the order of the
+/// table's own B-tree.
 fn select_all(sql: &Connection, table: &Table) -> rusqlite::Result<(Vec<String>, String)> {
     let mut select =
         sql.prepare("SELECT name, hidden = 0 FROM pragma_table_xinfo(?) ORDER BY cid")?;
@@ -236,7 +243,8 @@ pub(crate) fn is_empty(sql: &Connection) -> rusqlite::Result<bool> {
         name, is_shadow, ..
     } in tables(sql)?
     {
-        // An empty full-text index has rows, except in these.
+        // Even an empty full-text index has rows in its shadow tables, except in those with these
+        // suffixes.
         let has_data = !is_shadow
             || ["_content", "_docsize", "_rowid"]
                 .iter()

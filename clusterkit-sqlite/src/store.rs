@@ -32,17 +32,18 @@ use crate::sandbox::{Moment, lock};
 use crate::schema::Schema;
 use crate::snapshot::{self, Dump, Empty, Purpose};
 
-/// An open database takes three descriptors, and all of them may take a quarter of those of the process.
+/// An open database takes three file descriptors, and all open databases together may take a
+/// quarter of the descriptors of the process.
 const DESCRIPTORS_PER_FILE: usize = 3 * 4;
 
-/// About what a connection takes besides its cache, and its smallest cache.
+/// The approximate memory of a connection without its cache, and the minimum size of that cache.
 const CONNECTION_BYTES: usize = 96 << 10;
 const CACHE_MIN_BYTES: usize = 64 << 10;
 
-/// Fewer open files would make each command reopen its own.
+/// With fewer open files, each command would have to reopen its file.
 const OPEN_MIN: usize = 4;
 
-/// A command first runs with this part of its steps: see [`run_command`].
+/// A command first runs with its step limit divided by this number: see [`run_command`].
 const FIRST_STEPS_DIVISOR: u64 = 10;
 
 /// A durable [`Store`] with one SQLite database for each partition, in the node's data directory.
@@ -59,7 +60,8 @@ impl<S> fmt::Debug for Sqlite<S> {
 }
 
 impl<S: Schema> Sqlite<S> {
-    /// Returns the store in the folder `sqlite` of the data directory of `options`. It touches no file before its node starts.
+    /// Returns the store in the folder `sqlite` of the data directory of `options`. It touches no
+    /// file before its node starts.
     ///
     /// # Errors
     /// `options` are invalid, or a migration fails on an empty database.
@@ -67,8 +69,9 @@ impl<S: Schema> Sqlite<S> {
         Self::open_named(options, "default")
     }
 
-    /// Returns the store of the [state](clusterkit_replica::states::ReplicaBuilder::state) `name`, in the folder `sqlite.<name>`. That
-    /// of the state `default` is the one of [`Self::open`].
+    /// Returns the store of the [state](clusterkit_replica::states::ReplicaBuilder::state) `name`,
+    /// in the folder `sqlite.<name>`. For the state `default`, it returns the same store as
+    /// [`Self::open`].
     ///
     /// # Errors
     /// As [`Self::open`], and when `name` is invalid.
@@ -80,7 +83,8 @@ impl<S: Schema> Sqlite<S> {
         })
     }
 
-    /// Reports the error of a method that cannot return it. The node stops, unless it can fetch the partition again.
+    /// Reports the error of a method that cannot return it. The node stops, unless it can fetch the
+    /// partition again.
     fn or_fail<T>(&self, partition: PartitionId, result: Result<T, StoreError>) -> Option<T> {
         if let Err(error) = &result
             && !lock(&self.files.damaged).contains(&partition)
@@ -144,7 +148,8 @@ fn prepare(
             .into());
         }
         indexed_times::guard_rows(&empty.sql)?;
-        // This drops temporary tables, as the new connection of the next migration does on a file.
+        // This drops the temporary tables. On a real file, they disappear because the next
+        // migration gets a new connection.
         empty
             .sql
             .execute_batch("PRAGMA temp_store = DEFAULT; PRAGMA temp_store = MEMORY")?;
@@ -164,7 +169,8 @@ fn prepare(
 
 /// Brings a partition to `version`, as far as its data allows.
 ///
-/// Each migration commits by itself, without a position. After a crash, the same entry comes again, and finds it done.
+/// Each migration commits by itself, without a position. After a crash, the same entry is applied
+/// again, and finds that the migration is already done.
 fn migrate(
     files: &Files,
     handle: &mut Handle<'_>,
@@ -185,8 +191,8 @@ fn migrate(
 
 /// Runs a command. Returns `None` if it has panicked.
 ///
-/// The count of steps depends a little on what a connection has cached. So a command that comes near its limit runs again on a new
-/// connection, where the count is the same on every replica.
+/// The count of steps depends a little on what a connection has cached. So a command that comes
+/// near its limit runs again on a new connection, where the count is the same on every replica.
 fn run_command(
     handle: &mut Handle<'_>,
     position: Position,
@@ -264,7 +270,8 @@ impl<S: Schema> Store for Sqlite<S> {
         S::is_delete(op)
     }
 
-    /// Only a store that wraps this one calls it. Such a store does not know the time of the entry.
+    /// Only a store that wraps this store calls this method. Such a store does not know the time of
+    /// the entry.
     fn upgrade(
         &self,
         partition: PartitionId,
@@ -414,7 +421,7 @@ impl<S: Schema> Store for Sqlite<S> {
 
 impl<S: Schema> StoreInternals for Sqlite<S> {
     fn mark_lost(&self, partition: PartitionId) -> bool {
-        // Without any database, the node may have the wrong directory.
+        // If there is no database at all, the node may have the wrong directory.
         let has_others = self.files.has_any();
         if has_others {
             lock(&self.files.damaged).insert(partition);
@@ -467,10 +474,12 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Runs `read` in a transaction that cannot write, and in which `'now'` is `time`. It blocks, and must not call this function again.
+    /// Runs `read` in a transaction that cannot write, and in which `'now'` is `time`. This
+    /// function blocks, and `read` must not call it again.
     ///
     /// # Errors
-    /// A [`Rejection`] for an error of the SQL. Any other error says that this replica cannot be read now.
+    /// A [`Rejection`] for an error of the SQL. Any other error says that this replica cannot be
+    /// read now.
     pub fn query<T>(
         &self,
         time: UnixMillis,
@@ -490,7 +499,9 @@ impl Shard {
     }
 }
 
-/// Makes `run` a handler for [`CallRegistry::query_with`](clusterkit_replica::typed::CallRegistry::query_with), through [`Shard::query`].
+/// Makes `run` a handler for
+/// [`CallRegistry::query_with`](clusterkit_replica::typed::CallRegistry::query_with), through
+/// [`Shard::query`].
 pub fn query<Q: TypedQuery>(
     run: impl Fn(&Connection, Q) -> rusqlite::Result<Q::Answer> + Send + Sync + 'static,
 ) -> impl Fn(&Shard, Q, QueryContext<'_>) -> Result<Q::Answer, StoreError> + Send + Sync + 'static {

@@ -1,4 +1,5 @@
-//! Key pairs of nodes and of the CA, and the X.509 certificates that they issue. `chain` verifies them.
+//! Key pairs of nodes and of the CA, and the X.509 certificates that they issue. `chain` verifies
+//! them.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -44,8 +45,8 @@ impl NodeKey {
         key.map(Self).map_err(|_| KeyError::Random)
     }
 
-    /// Derives an Ed25519 key pair from `seed`, for simulations: its signatures are deterministic. Browsers do not
-    /// accept it.
+    /// Derives an Ed25519 key pair from `seed`, for simulations: its signatures are deterministic.
+    /// Browsers do not accept it.
     #[must_use]
     pub fn from_seed(seed: &[u8; 32]) -> Self {
         Self(ed25519(seed))
@@ -86,8 +87,8 @@ impl NodeKey {
         key_id(&self.public())
     }
 
-    /// Signs `message`, for [`verify_signature`]. The message must not be mistakable for a TLS handshake or a
-    /// certificate.
+    /// Signs `message`, for [`verify_signature`]. The message must not be mistakable for a TLS
+    /// handshake or a certificate.
     ///
     /// # Errors
     /// [`KeyError::Random`].
@@ -113,7 +114,8 @@ impl NodeKey {
     }
 }
 
-/// Returns the fingerprint (SHA-256 of the `SubjectPublicKeyInfo`) of a key that [`NodeKey::public`] returned.
+/// Returns the fingerprint (SHA-256 of the `SubjectPublicKeyInfo`) of a key that
+/// [`NodeKey::public`] returned.
 #[doc(alias = "fingerprint")]
 #[must_use]
 pub fn key_id(public: &[u8]) -> KeyId {
@@ -175,7 +177,8 @@ impl CaKey {
     /// Creates a CA for `cluster` with this key.
     #[must_use]
     pub fn new(key: NodeKey, cluster: ClusterId) -> Self {
-        // Clients such as curl look up an issuer by its subject name, so each CA needs a unique one.
+        // Clients such as curl look up an issuer by its subject name, so each CA needs a unique
+        // one.
         let id = key.id().to_string();
         let name = format!("ClusterKit {cluster} {}", &id[..8]);
         Self { key, name }
@@ -211,8 +214,8 @@ impl CaKey {
             .map_err(KeyError::from)
     }
 
-    /// Issues a certificate for this CA, cross-signed by `other`: for `lifetime`, clients that trust `other` also trust
-    /// this CA.
+    /// Issues a certificate for this CA, cross-signed by `other`: for `lifetime`, clients that
+    /// trust `other` also trust this CA.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
@@ -243,8 +246,8 @@ impl CaKey {
         self.issue_at(member, now, now)
     }
 
-    /// Issues a member's certificate when the current time is only known to lie between `earliest` and `latest`. The
-    /// validity period covers that whole interval.
+    /// Issues a member's certificate when the current time is only known to lie between `earliest`
+    /// and `latest`. The validity period covers that whole interval.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
@@ -283,8 +286,8 @@ impl CaKey {
     }
 }
 
-/// Issues an introduction: a certificate for the CA's key, cross-signed by `token`, so that the token's holder trusts
-/// the CA.
+/// Issues an introduction: a certificate for the CA's key, cross-signed by `token`, so that the
+/// token's holder trusts the CA.
 ///
 /// # Errors
 /// [`KeyError::Certificate`], or [`KeyError::Damaged`] if the CA certificate cannot be parsed.
@@ -351,8 +354,8 @@ fn with_common_name(name: &str) -> CertificateParams {
     params
 }
 
-/// Sets the validity period to 1970 through `end`. Certificates in the Raft log are never renewed, so they must stay
-/// valid if the issuer's clock turns out to have been ahead.
+/// Sets the validity period to 1970 through `end`. Certificates in the Raft log are never renewed,
+/// so they must stay valid if the issuer's clock turns out to have been ahead.
 fn valid_until(params: &mut CertificateParams, end: UnixMillis) {
     params.not_before = OffsetDateTime::UNIX_EPOCH;
     params.not_after = date(Duration::from_millis(end.0));

@@ -1,4 +1,5 @@
-//! Verification of a peer's certificate chain, and parsing of single certificates. `certificate` issues them.
+//! Verification of a peer's certificate chain, and parsing of single certificates. `certificate`
+//! issues them.
 
 use std::time::Duration;
 
@@ -38,8 +39,8 @@ pub struct TrustAnchors {
     pub tokens: Vec<TokenId>,
 }
 
-/// Verifies `chain`, and returns what it proves about the holder of the leaf certificate. An untrusted chain has no
-/// signer. Returns `None` if the leaf cannot be parsed.
+/// Verifies `chain`, and returns what it proves about the holder of the leaf certificate. An
+/// untrusted chain has no signer. Returns `None` if the leaf cannot be parsed.
 pub(crate) fn verify(
     chain: &[CertificateDer<'_>],
     anchors: &TrustAnchors,
@@ -61,15 +62,17 @@ pub(crate) fn verify(
         webpki::anchor_from_trusted_cert(&certificate)
             .is_ok_and(|anchor| chains_to(anchor, intermediates))
     });
-    // The certificate of a joining node or a client names its token, so one signature is checked instead of hundreds.
-    // A member's certificate names none, but its verifier has only one token.
+    // The certificate of a joining node or a client names its token, so one signature is checked
+    // instead of hundreds. A member's certificate names no token, but its verifier has only one
+    // token.
     let is_named = |token: &&TokenId| {
         let name = join_name(token);
         anchors.tokens.len() == 1 || leaf.valid_dns_names().any(|dns_name| dns_name == name)
     };
     let token = || {
-        // Only a member's chain may reach a token through intermediates. A token signs its holders' certificates
-        // directly: otherwise the stolen key of a previous CA could impersonate every token that cross-signed it.
+        // Only a member's chain may reach a token through intermediates. A token signs its holders'
+        // certificates directly: otherwise the stolen key of a previous CA could impersonate every
+        // token that cross-signed it.
         let intermediates = if claim.is_some() { intermediates } else { &[] };
         let mut tokens = anchors.tokens.iter().filter(is_named);
         tokens.find(|token| chains_to(token_anchor(token), intermediates))
@@ -90,7 +93,8 @@ pub(crate) fn authority(certificate: &CertificateDer<'_>) -> Option<Authority> {
     })
 }
 
-/// Returns the raw public key in `certificate`, in the format of [`NodeKey::public`](crate::NodeKey::public).
+/// Returns the raw public key in `certificate`, in the format of
+/// [`NodeKey::public`](crate::NodeKey::public).
 pub(crate) fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
     let certificate = CertificateDer::from(certificate);
     let read = EndEntityCert::try_from(&certificate).ok()?;
@@ -113,7 +117,8 @@ pub fn certified_key(certificate: &[u8]) -> Option<KeyId> {
 
 /// Returns when `certificate` expires, `None` if it cannot be parsed or never does.
 pub(crate) fn expiry(certificate: &CertificateDer<'_>) -> Option<UnixMillis> {
-    // webpki tells the end of the validity period only in its error, which it finds before it looks for an issuer.
+    // webpki reveals the end of the validity period only in its error. It checks that period before
+    // it looks for an issuer.
     let never = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let parsed = EndEntityCert::try_from(certificate).ok()?;
     match parsed.verify_for_usage(
@@ -132,8 +137,8 @@ pub(crate) fn expiry(certificate: &CertificateDer<'_>) -> Option<UnixMillis> {
     }
 }
 
-/// Returns whether clients would reject a member's unexpired `certificate`: it is not yet valid at `now`, or it lacks
-/// the authority key identifier that RFC 5280 requires.
+/// Returns whether clients would reject a member's unexpired `certificate`: it is not yet valid at
+/// `now`, or it lacks the authority key identifier that RFC 5280 requires.
 #[must_use]
 pub fn needs_reissue(certificate: &[u8], now: UnixMillis) -> bool {
     const AUTHORITY_KEY_IDENTIFIER: &[u8] = b"\x06\x03\x55\x1d\x23";
@@ -149,7 +154,8 @@ pub fn needs_reissue(certificate: &[u8], now: UnixMillis) -> bool {
     is_early || !has_identifier
 }
 
-/// Returns the subject's common name, the only attribute of the distinguished names that this crate issues.
+/// Returns the subject's common name, the only attribute of the distinguished names that this crate
+/// issues.
 pub(crate) fn common_name(certificate: &[u8]) -> Option<String> {
     let certificate = CertificateDer::from(certificate);
     let read = EndEntityCert::try_from(&certificate).ok()?;

@@ -1,7 +1,7 @@
 //! The rustls configuration: TLS 1.3 only, and the handshake accepts every well-formed certificate.
 //!
-//! The handshake only proves that the peer holds the key of its certificate. The chain is verified afterwards, so that
-//! a rejected node gets a readable error instead of a TLS alert.
+//! The handshake only proves that the peer holds the key of its certificate. The chain is verified
+//! afterwards, so that a rejected node gets a readable error instead of a TLS alert.
 
 use std::sync::{Arc, LazyLock};
 
@@ -151,8 +151,8 @@ const TLS13: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 /// The ALPN offer of an HTTP/1.1 connection.
 pub(crate) const HTTP1: &[&str] = &["http/1.1"];
 
-/// The ALPN offer of an HTTP/2 connection. With `h2` alone, a server without HTTP/2 would fail the TLS handshake, and
-/// seem unreachable.
+/// The ALPN offer of an HTTP/2 connection. With `h2` alone, a server without HTTP/2 would fail the
+/// TLS handshake, and seem unreachable.
 pub(crate) const HTTP2: &[&str] = &["h2", "http/1.1"];
 
 pub(crate) fn alpn(protocols: &[&str]) -> Vec<Vec<u8>> {
@@ -172,8 +172,8 @@ fn distinguished_name(name: &str) -> DistinguishedName {
     DistinguishedName::in_sequence(&value(0x31, &value(0x30, &pair.concat())))
 }
 
-/// Returns a server configuration that presents the chain which `resolver` selects. A node that knows no CA yet passes
-/// its token's join name as `issuer_hint`.
+/// Returns a server configuration that presents the chain which `resolver` selects. A node that
+/// knows no CA yet passes its token's join name as `issuer_hint`.
 pub(crate) fn server(
     resolver: Arc<dyn ResolvesServerCert>,
     issuer_hint: Option<&str>,
@@ -187,13 +187,15 @@ pub(crate) fn server(
         }))
         .with_cert_resolver(resolver);
     config.alpn_protocols = alpn(PROTOCOLS);
-    // Session resumption would skip the certificate, and saves little on connections that live for hours.
+    // Session resumption would skip the certificate, and saves little on connections that live for
+    // hours.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Arc::new(config)
 }
 
-/// Returns a client configuration that presents the chain which `resolver` selects, and offers `protocols`.
+/// Returns a client configuration that presents the chain which `resolver` selects, and offers
+/// `protocols`.
 pub(crate) fn client(
     resolver: Arc<dyn ResolvesClientCert>,
     protocols: &[&str],

@@ -12,8 +12,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use crate::config;
 use crate::error::KeyError;
 
-/// An operator-supplied certificate chain and private key, which browsers and other external clients trust. A node
-/// presents it to them after [`Keyring::show_to_clients`](crate::Keyring::show_to_clients).
+/// An operator-supplied certificate chain and private key, which browsers and other external
+/// clients trust. A node presents it to them after
+/// [`Keyring::show_to_clients`](crate::Keyring::show_to_clients).
 #[derive(Clone)]
 pub struct ExternalCertificate(pub(crate) Arc<CertifiedKey>);
 
@@ -69,7 +70,8 @@ impl ExternalCertificate {
     }
 }
 
-/// Decodes a PEM file. A section that does not begin its line is an error, because the parser would silently skip it.
+/// Decodes a PEM file. A section that does not begin its line is an error, because the parser would
+/// silently skip it.
 pub(crate) fn pem_text(content: &[u8]) -> Result<Cow<'_, str>, String> {
     let text = input::text_file(content).map_err(|limit| format!("the file must be {limit}"))?;
     for (start, _) in text.match_indices("-----BEGIN") {

@@ -1,15 +1,16 @@
 //! Mutual TLS between nodes, and the keys with which nodes, clients and operators authenticate.
 //!
-//! **This crate is internal, and any release may change it.** Its API is [`Token`] and [`TokenError`], which `clusterkit`
-//! and `clusterkit-client` re-export.
+//! **This crate is internal, and any release may change it.** Its API is [`Token`] and
+//! [`TokenError`], which `clusterkit` and `clusterkit-client` re-export.
 //!
-//! [`TlsNetwork`] runs TLS 1.3 over any [`Network`](clusterkit_base::net::Network). The handshake proves which key the
-//! peer holds; `clusterkit_core::security` maps that key to a principal. [`NodeKey`] and [`CaKey`] (the key of
-//! the cluster's CA) issue X.509 certificates. A [`Token`] is the secret that an operator gives to a new node or a
-//! client.
+//! [`TlsNetwork`] runs TLS 1.3 over any [`Network`](clusterkit_base::net::Network). The handshake
+//! proves which key the peer holds; `clusterkit_core::security` maps that key to a principal.
+//! [`NodeKey`] and [`CaKey`] (the key of the cluster's CA) issue X.509 certificates. A [`Token`] is
+//! the secret that an operator gives to a new node or a client.
 //!
-//! A token is an Ed25519 key, and authenticates both sides without being sent. Its holder presents a certificate signed
-//! by the token. A member presents a chain that contains an *introduction*: the CA's key, cross-signed by the token.
+//! A token is an Ed25519 key, and authenticates both sides without being sent. Its holder presents
+//! a certificate signed by the token. A member presents a chain that contains an *introduction*:
+//! the CA's key, cross-signed by the token.
 //!
 //! ```
 //! use clusterkit_core::{security::Grant, time::UnixMillis};

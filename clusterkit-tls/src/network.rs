@@ -1,4 +1,5 @@
-//! [`TlsNetwork`]: mutual TLS over any network, and the [`Keyring`] that selects the chain to present to each peer.
+//! [`TlsNetwork`]: mutual TLS over any network, and the [`Keyring`] that selects the chain to
+//! present to each peer.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
@@ -29,7 +30,8 @@ use crate::external_cert::ExternalCertificate;
 use crate::rate_limit::HandshakeLimiter;
 use crate::token::{JOIN_NAME_SUFFIX, join_name};
 
-/// The first byte of every TLS connection (the handshake record type). No HTTP request begins with it.
+/// The first byte of every TLS connection (the handshake record type). No HTTP request begins with
+/// it.
 const TLS_HANDSHAKE_RECORD: &[u8] = &[0x16];
 
 /// Timeout for resolving a member's addresses, to exempt them from the handshake rate limit.
@@ -46,7 +48,8 @@ pub trait Authenticator: Debug + Send + Sync + 'static {
     /// Returns the current time, for checking validity periods.
     fn now(&self) -> UnixMillis;
 
-    /// Called before each inbound handshake, so that the node can update its certificates. Does nothing by default.
+    /// Called before each inbound handshake, so that the node can update its certificates. Does
+    /// nothing by default.
     fn refresh(&self) {}
 
     /// Records a CA that this node has learned from a token's cross-signature.
@@ -63,7 +66,8 @@ pub trait Authenticator: Debug + Send + Sync + 'static {
 pub struct Keyring {
     key: Arc<dyn SigningKey>,
     chains: ArcSwap<Chains>,
-    /// The operator-supplied chain, for clients whose SNI is neither the member name nor a join name.
+    /// The operator-supplied chain, for clients whose SNI is neither the member name nor a join
+    /// name.
     external: ArcSwapOption<CertifiedKey>,
 }
 
@@ -113,8 +117,8 @@ impl Keyring {
         })
     }
 
-    /// Presents `certificate` from now on to browsers and other clients that connect neither as a member nor with a
-    /// token. Open connections are unaffected.
+    /// Presents `certificate` from now on to browsers and other clients that connect neither as a
+    /// member nor with a token. Open connections are unaffected.
     pub fn show_to_clients(&self, certificate: ExternalCertificate) {
         self.external.store(Some(certificate.0));
     }
@@ -199,7 +203,8 @@ impl ResolvesClientCert for Keyring {
     }
 }
 
-/// Mutual TLS over another network. Both sides present certificates; the [`Authenticator`] decides which are trusted.
+/// Mutual TLS over another network. Both sides present certificates; the [`Authenticator`] decides
+/// which are trusted.
 ///
 /// Plaintext connections are accepted with [`Proof::Plain`]: the server decides what they may do.
 #[derive(Clone)]
@@ -241,8 +246,8 @@ impl TlsNetwork {
         }
     }
 
-    /// Verifies the peer's chain. With `learn_ca`, a CA in it that a token has cross-signed is passed to the
-    /// authenticator.
+    /// Verifies the peer's chain. With `learn_ca`, a CA in it that a token has cross-signed is
+    /// passed to the authenticator.
     fn verify(&self, chain: Option<&[CertificateDer<'_>]>, learn_ca: bool) -> io::Result<Proof> {
         let Some(chain) = chain.filter(|chain| !chain.is_empty()) else {
             return Ok(Proof::Anonymous);
@@ -257,8 +262,8 @@ impl TlsNetwork {
             && let Some(authority) = chain::authority(introduction).filter(|_| learn_ca)
         {
             authenticator.introduced(authority);
-            // Verify again against the CA: the token is no longer trusted once this node is a member, and the
-            // connection may outlive that.
+            // Verify again against the CA: the token is no longer trusted once this node is a
+            // member, and the connection may outlive that.
             return verify().map(Proof::Key);
         }
         Ok(Proof::Key(proof))
@@ -285,7 +290,8 @@ impl TlsNetwork {
             accepted.map_err(|reason| io::Error::new(io::ErrorKind::PermissionDenied, reason))?;
         }
         if matches!(to.expect, Expect::Member(_)) {
-            // After a restart, this exempts members from the rate limit before they connect to this node.
+            // After a restart, this exempts members from the rate limit before they connect to this
+            // node.
             let found = timeout(RESOLVE_TIMEOUT, self.network.resolve(to.host)).await;
             for address in found.ok().and_then(Result::ok).unwrap_or_default() {
                 self.limiter.exempt(address);
@@ -528,7 +534,8 @@ mod tests {
             (known.clone(), known.clone())
         );
 
-        // After a CA rotation, token holders still authenticate the cluster through the old introduction.
+        // After a CA rotation, token holders still authenticate the cluster through the old
+        // introduction.
         let successor = CaKey::new(NodeKey::generate().unwrap(), CLUSTER);
         let claimed = MemberCertificate {
             public: &member.public(),

@@ -1,4 +1,5 @@
-//! Rate limit on inbound TLS handshakes, so that unauthenticated callers cannot exhaust this node's CPU.
+//! Rate limit on inbound TLS handshakes, so that unauthenticated callers cannot exhaust this node's
+//! CPU.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,19 +14,23 @@ use clusterkit_base::net::site;
 use tokio::sync;
 use tokio::time::{Instant, sleep};
 
-/// Minimum interval between handshakes under sustained load. Each costs the server about 0.4 ms of CPU time.
+/// Minimum interval between handshakes under sustained load. Each costs the server about 0.4 ms of
+/// CPU time.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Burst allowance, as time at the sustained rate: 1,000 handshakes start at once, for example after a restart.
+/// Burst allowance, as time at the sustained rate: 1,000 handshakes start at once, for example
+/// after a restart.
 const BURST: Duration = Duration::from_secs(2);
 
-/// Maximum number of queued handshakes; the last one waits for a second. One source may fill at most half of the queue.
+/// Maximum number of queued handshakes; the last one waits for a second. One source may fill at
+/// most half of the queue.
 const QUEUED_MAX: usize = 500;
 
 /// Maximum number of exempt addresses.
 const EXEMPT_MAX: usize = 4_096;
 
-/// Paces handshakes from unknown addresses. Addresses at which a node of the cluster has authenticated are exempt.
+/// Paces handshakes from unknown addresses. Addresses at which a node of the cluster has
+/// authenticated are exempt.
 #[derive(Debug, Default)]
 pub(crate) struct HandshakeLimiter {
     exempt: Mutex<BTreeSet<IpAddr>>,
@@ -117,7 +122,7 @@ mod tests {
         let (flood, others) = join(join_all(flood), join_all(others)).await;
         let admitted =
             |flood: &[io::Result<()>]| flood.iter().filter(|result| result.is_ok()).count();
-        // The first one need not wait.
+        // The first handshake need not wait.
         assert_eq!(admitted(&flood), 1 + QUEUED_MAX / 2);
         assert_eq!(admitted(&others), QUEUED_MAX / 2);
         // Timers have a resolution of 1 ms.

@@ -1,4 +1,5 @@
-//! [`TlsClient`]: TLS to servers outside the cluster, verified by host name. Nodes use `network.rs` among themselves.
+//! [`TlsClient`]: TLS to servers outside the cluster, verified by host name. Nodes use `network.rs`
+//! among themselves.
 
 use std::fmt::{self, Debug};
 use std::io;
@@ -18,9 +19,11 @@ use crate::config;
 use crate::error::KeyError;
 use crate::external_cert::{ExternalCertificate, pem_text};
 
-/// A [`Network`] that connects with TLS, and verifies the server's certificate chain and host name against given CAs.
+/// A [`Network`] that connects with TLS, and verifies the server's certificate chain and host name
+/// against given CAs.
 ///
-/// It cannot listen. A `DnsCache` belongs below it, because it needs the name that the caller asked for.
+/// It cannot listen. A `DnsCache` belongs below this network, because TLS needs the host name that
+/// the caller asked for.
 #[derive(Clone)]
 pub struct TlsClient {
     network: Arc<dyn Network>,
@@ -35,8 +38,8 @@ impl Debug for TlsClient {
 }
 
 impl TlsClient {
-    /// Returns TLS over `network` that trusts the certificates in the PEM text `ca`, and presents `certificate` to
-    /// servers that request one.
+    /// Returns TLS over `network` that trusts the certificates in the PEM text `ca`, and presents
+    /// `certificate` to servers that request one.
     ///
     /// # Errors
     /// [`KeyError::Unusable`] if `ca` has no usable certificate.
@@ -76,7 +79,8 @@ impl TlsClient {
         })
     }
 
-    /// Presents what `renewed` returns at each handshake, or else the first certificate.
+    /// At each handshake, presents the certificate that `renewed` returns. If that is `None`,
+    /// presents the original certificate.
     #[must_use]
     pub fn renewing(
         mut self,

@@ -26,8 +26,9 @@ pub(crate) const ED25519_PKCS8_PREFIX: &[u8] =
 
 /// A secret that lets a node join, or a client use the cluster.
 ///
-/// It is the seed of an Ed25519 key. The cluster and the token's holder both trust certificates signed by that key, so
-/// the seed never crosses the network when a node joins. A token can be generated before the cluster exists.
+/// It is the seed of an Ed25519 key. The cluster and the token's holder both trust certificates
+/// signed by that key, so the seed never crosses the network when a node joins. A token can be
+/// generated before the cluster exists.
 ///
 /// The text is `ck1_join_` and 56 letters and digits. `Debug` does not show the secret.
 ///
@@ -118,7 +119,8 @@ impl Token {
         ed25519(&self.seed)
     }
 
-    /// Returns the bytes that the text encodes: the seed, and a 3-byte checksum that detects typing errors.
+    /// Returns the bytes that the text encodes: the seed, and a 3-byte checksum that detects typing
+    /// errors.
     fn bytes(grant: Grant, seed: &[u8; 32]) -> [u8; 35] {
         let mut bytes = [0; 35];
         bytes[..32].copy_from_slice(seed);
@@ -180,8 +182,8 @@ impl FromStr for Token {
     }
 }
 
-/// Returns the token's join name. A holder sends it as SNI or as an issuer hint to request the chain that the token
-/// has cross-signed, and carries it as a DNS name in its own certificate.
+/// Returns the token's join name. A holder sends it as SNI or as an issuer hint to request the
+/// chain that the token has cross-signed, and carries it as a DNS name in its own certificate.
 pub(crate) fn join_name(token: &TokenId) -> String {
     let id = token.to_string();
     format!("{}{JOIN_NAME_SUFFIX}", &id[..32])

@@ -18,7 +18,8 @@ use crate::token::Token;
 #[derive(Debug)]
 struct TokenAuthenticator {
     token: TokenId,
-    /// The current time, in a simulation.
+    /// A fixed time that the caller has supplied, for example in a simulation. With `None`, the
+    /// wall clock is read.
     simulated: Option<UnixMillis>,
 }
 
@@ -49,8 +50,8 @@ impl Authenticator for TokenAuthenticator {
 }
 
 impl TlsNetwork {
-    /// Returns TLS over `network` for a client that holds `token`. It connects only to a cluster that knows the token,
-    /// and never sends the secret.
+    /// Returns TLS over `network` for a client that holds `token`. It connects only to a cluster
+    /// that knows the token, and never sends the secret.
     ///
     /// # Errors
     /// [`KeyError::Random`].
@@ -58,8 +59,8 @@ impl TlsNetwork {
         Self::for_token(network, token, &NodeKey::generate()?, None)
     }
 
-    /// Like [`with_token`](Self::with_token), for simulations: the caller supplies the client's key and the current
-    /// time.
+    /// Like [`with_token`](Self::with_token), but the caller supplies the client's key and the
+    /// current time, as a simulation must.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].

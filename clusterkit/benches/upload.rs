@@ -1,7 +1,8 @@
 //! Measures the memory that a 1 GiB upload takes while a node forwards it to its owner.
 //!
-//! `cargo bench -p clusterkit --bench upload`, on Linux. The client and both nodes run in this process, so the growth of
-//! its anonymous memory is an upper bound for the forwarding node. The owner stalls at first, to fill every buffer.
+//! `cargo bench -p clusterkit --bench upload`, on Linux. The client and both nodes run in this
+//! process, so the growth of its anonymous memory is an upper bound for the forwarding node. The
+//! owner stalls at first, to fill every buffer.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,

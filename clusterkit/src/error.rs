@@ -20,11 +20,11 @@ pub use clusterkit_tls::TokenError;
 pub use crate::peers::messenger::RpcError;
 
 /// An error that prevented a node from starting. The node holds no port and no file, and is not a
-/// member. Only after [`JoinError::Timeout`] may it be a member, because a response may have been
-/// lost.
+/// member. The exception is [`JoinError::Timeout`], after which the node may be a member, because a
+/// response may have been lost.
 ///
-/// Its `Debug` text is for people too, because a `main` that returns the error prints that: the
-/// message with all causes.
+/// Its `Debug` text is the readable message with all causes, because a `main` that returns the
+/// error prints that text.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -63,8 +63,8 @@ pub enum StartError {
     #[error("the application did not start")]
     Application(#[source] Box<dyn Error + Send + Sync>),
     /// The data directory is a copy, and a process still runs on the original. Nothing was changed
-    /// in the cluster. If the directory has not kept its address, later starts are refused too, with [`Self::Storage`],
-    /// until an operator deletes its file `clusterkit.copy`.
+    /// in the cluster. If the copy was started at a different address, later starts are refused
+    /// too, with [`Self::Storage`], until an operator deletes its file `clusterkit.copy`.
     #[error(
         "the data directory {} is a copy: node `{node}` is running on the original at {address}",
         path.display()
@@ -86,7 +86,8 @@ pub enum StartError {
         /// The node.
         node: NodeId,
     },
-    /// The node would listen on an address that other machines reach, and its cluster is not secured.
+    /// The node would listen on an address that other machines reach, and its cluster is not
+    /// secured.
     #[error(
         "node `{node}` would listen on {address}, where anyone who reaches the port could remove \
          nodes: add `.secure()` on the first node and `.join_with(address, token)` on the others, \
@@ -99,8 +100,8 @@ pub enum StartError {
         /// The address.
         address: String,
     },
-    /// The data directory belongs to a secured cluster, and the options say that the network is not secured, or the other
-    /// way round.
+    /// The data directory belongs to a secured cluster, and the options say that the network is not
+    /// secured, or the other way round.
     #[error("the data directory {} belongs to a cluster that is {}secured: \
         {advice}", path.display(), if *is_secured { "" } else { "not " })]
     OtherSecurity {
@@ -201,22 +202,24 @@ pub enum JoinError {
         reason: String,
     },
     /// The cluster removed this node before it was ever active: the node was admitted, and then
-    /// unreachable for longer than the repair delay. Or the node has joined again since, with another data
-    /// directory, and this one is an old copy. When it starts again, it joins as a new node;
-    /// [`ClusterKit::start`](crate::ClusterKit::start) does this by itself.
+    /// unreachable for longer than the repair delay. Or the node has joined again since, with
+    /// another data directory, and this one is an old copy. When it starts again, it joins as a new
+    /// node; [`ClusterKit::start`](crate::ClusterKit::start) does this by itself.
     #[error("{reason}: start the node again to join as a new node")]
     Dismissed {
         /// The response of the cluster.
         reason: String,
     },
-    /// The feature levels of the node and of the cluster do not fit. Either the node needs a newer build, or must announce a
-    /// higher level. Or the cluster runs a release before the previous one: then stop all nodes, and start them with this build.
+    /// The feature levels of the node and of the cluster are incompatible. Either the node needs a
+    /// newer build, or it must announce a higher level. Or the cluster runs a release that is older
+    /// than the previous release: then stop all nodes, and start them with this build.
     #[error("{reason}")]
     OlderFeatureLevel {
         /// The level of the node, and the level of the cluster.
         reason: String,
     },
-    /// The cluster uses a version of the application's state that this build lacks. Start a newer build.
+    /// The cluster uses a version of the application's state that this build lacks. Start a newer
+    /// build.
     #[error("{reason}")]
     OlderApplication {
         /// The state, and both versions.

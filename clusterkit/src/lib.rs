@@ -1,15 +1,19 @@
-//! Embeddable cluster coordination: membership, partitioning, failover and rebalancing for your application.
+//! Embeddable cluster coordination: membership, partitioning, failover and rebalancing for your
+//! application.
 //!
-//! Each instance of the application starts a [`ClusterKit`] node, configured by [`Options`]. The nodes form a cluster
-//! without an external coordinator.
+//! Each instance of the application starts a [`ClusterKit`] node, configured by [`Options`]. The
+//! nodes form a cluster without an external coordinator.
 //!
-//! - **Raft** replicates the cluster's metadata: the members, and the placement of partitions. The Raft leader detects
-//!   failed nodes from their heartbeats, and plans failovers and rebalances.
-//! - **Partitions.** A key hashes to one of a fixed number of partitions, each with a primary and replicas. Every node
-//!   has the whole [`Topology`](cluster::Topology), so [`locate`](ClusterKit::locate) is a local lookup.
-//! - **Leases** ensure that at most one process acts as the primary of a partition. [`guard`](ClusterKit::guard) runs a
-//!   write under the lease, and supplies a fencing token for shared storage.
-//! - **Hooks** ([`Hooks`]) tell the application when the cluster changes, and when to copy or delete a partition.
+//! - **Raft** replicates the cluster's metadata: the members, and the placement of partitions. The
+//!   Raft leader detects failed nodes from their heartbeats, and plans failovers and rebalances.
+//! - **Partitions.** A key hashes to one of a fixed number of partitions, each with a primary and
+//!   replicas. Every node has the whole [`Topology`](cluster::Topology), so
+//!   [`locate`](ClusterKit::locate) is a local lookup.
+//! - **Leases** ensure that at most one process acts as the primary of a partition.
+//!   [`guard`](ClusterKit::guard) runs a write under the lease, and supplies a fencing token for
+//!   shared storage.
+//! - **Hooks** ([`Hooks`]) tell the application when the cluster changes, and when to copy or
+//!   delete a partition.
 //!
 //! ```no_run
 //! use clusterkit::{ClusterKit, Options};
@@ -25,13 +29,14 @@
 //! }
 //! ```
 //!
-//! This crate does not store or replicate the application's data: the application does, or `clusterkit-replica`.
-//! Routing is optional. [`client`](ClusterKit::client) sends each call to the node that serves its key, `routing::OwnerLayer`
-//! (feature `tower`) forwards HTTP and gRPC requests to that node, and [`ask`](ClusterKit::ask) sends a request to
-//! another member over the cluster's connections.
+//! This crate does not store or replicate the application's data: the application does, or
+//! `clusterkit-replica`. Routing is optional. [`client`](ClusterKit::client) sends each call to the
+//! node that serves its key, `routing::OwnerLayer` (feature `tower`) forwards HTTP and gRPC
+//! requests to that node, and [`ask`](ClusterKit::ask) sends a request to another member over the
+//! cluster's connections.
 //!
-//! The protocol is in `clusterkit-core`, Raft in `clusterkit-raft`, the HTTP endpoints in `clusterkit-http`, and the
-//! client for applications outside the cluster in `clusterkit-client`.
+//! The protocol is in `clusterkit-core`, Raft in `clusterkit-raft`, the HTTP endpoints in
+//! `clusterkit-http`, and the client for applications outside the cluster in `clusterkit-client`.
 //!
 //! The manual, which these pages cite, is in the repository.
 //!
@@ -80,10 +85,12 @@ mod telemetry;
 pub mod testing;
 
 pub mod cluster {
-    //! What a node knows of its cluster: the members, the location of each partition, and the custom data.
+    //! What a node knows of its cluster: the members, the location of each partition, and the
+    //! custom data.
     //!
-    //! [`topology`](crate::ClusterKit::topology) returns the current [`Topology`], an immutable snapshot that answers
-    //! lookups. [`status`](crate::status) says whether the cluster is healthy.
+    //! [`topology`](crate::ClusterKit::topology) returns the current [`Topology`], an immutable
+    //! snapshot that answers lookups. [`status`](crate::status) says whether the cluster is
+    //! healthy.
 
     pub use clusterkit_core::config::ClusterConfig;
     pub use clusterkit_core::control::View;
@@ -99,16 +106,19 @@ pub mod cluster {
 }
 
 pub mod delegation {
-    //! Lets another process act as the owner of a partition, as `clusterkit-agent` does for its application.
+    //! Lets another process act as the owner of a partition, as `clusterkit-agent` does for its
+    //! application.
     //!
-    //! A job in this process is dropped when its ownership ends. Another process cannot be dropped: it stops when it is
-    //! told to, or at a time that it was given in advance. A [`Delegation`] keeps other nodes waiting for that.
+    //! A job in this process is dropped when its ownership ends. Another process cannot be dropped:
+    //! it stops when it is told to, or at a time that it was given in advance. A [`Delegation`]
+    //! makes other nodes wait until that process has stopped.
 
     pub use crate::node::delegation::Delegation;
 }
 
 pub mod id {
-    //! The identifiers of nodes, partitions and plans, and the counters that order the changes of a cluster.
+    //! The identifiers of nodes, partitions and plans, and the counters that order the changes of a
+    //! cluster.
 
     pub use clusterkit_core::id::{
         ClusterId, Epoch, EventSeq, Incarnation, LogIndex, NodeId, PartitionId, PlanId, RaftId,
@@ -117,8 +127,8 @@ pub mod id {
 }
 
 pub mod input {
-    //! Parses the application's own flags and variables as the node parses its options: white space and quotes around a
-    //! value are ignored. An error describes a valid value.
+    //! Parses the application's own flags and variables as the node parses its options: white space
+    //! and quotes around a value are ignored. An error describes a valid value.
 
     pub use clusterkit_base::input::{address, bearer, clean, duration, path, value};
 }
@@ -126,9 +136,9 @@ pub mod input {
 pub mod load {
     //! The load of a cluster, and balancing by it.
     //!
-    //! Every node measures the work under [`guard`](crate::ClusterKit::guard), and `GET /v1/load` shows it. With
-    //! [`Options::balance`](crate::Options::balance), the leader moves primaries from busy nodes to others. [`Load`] adds
-    //! what only the application knows.
+    //! Every node measures the work under [`guard`](crate::ClusterKit::guard), and `GET /v1/load`
+    //! shows it. With [`Options::balance`](crate::Options::balance), the leader moves primaries
+    //! from busy nodes to others. [`Load`] adds what only the application knows.
 
     pub use clusterkit_core::load::{
         BalanceMode, Balancing, LoadMeasure, LoadStep, StepCause, TakenStep,
@@ -138,13 +148,14 @@ pub mod load {
 }
 
 pub mod log {
-    //! An output for the application's log that cannot stop its node.
+    //! A writer for the application's log output that cannot stall the node.
 
     pub use crate::rt::log_output::{LogOutput, exit_code};
 }
 
 pub mod options {
-    //! The values and traits that the methods of [`Options`](crate::Options) take, and the [`Settings`] that result.
+    //! The values and traits that the methods of [`Options`](crate::Options) take, and the
+    //! [`Settings`] that result.
 
     pub use clusterkit_base::tasks::Execution;
     pub use clusterkit_core::hash::{
@@ -162,14 +173,16 @@ pub mod options {
 }
 
 pub mod policy {
-    //! Where the primaries are, and what their writes wait for.
+    //! The write policy: where the primaries are placed, and which acknowledgements their writes
+    //! wait for.
 
     pub use clusterkit_core::config::{AckMode, WritePolicy};
 }
 
 #[cfg(feature = "tower")]
 pub mod routing {
-    //! Serves each HTTP or gRPC request on the node that owns its key. Put an [`OwnerLayer`] around the application's routes.
+    //! Serves each HTTP or gRPC request on the node that owns its key. Put an [`OwnerLayer`] around
+    //! the application's routes.
 
     pub use clusterkit_http::tower::{Body, Endpoints, StreamedBody};
 
@@ -177,7 +190,7 @@ pub mod routing {
 }
 
 pub mod status {
-    //! How the cluster is: a list of findings, of which the worst gives the verdict.
+    //! The status of the cluster: a list of findings, of which the worst determines the verdict.
     //!
     //! ```no_run
     //! # async fn run(node: clusterkit::ClusterKit) {
@@ -200,10 +213,11 @@ pub mod status {
 }
 
 pub mod metrics {
-    //! The application's own metrics in `GET /metrics`, through [`register_metrics`](crate::ClusterKit::register_metrics).
+    //! The application's own metrics in `GET /metrics`, through
+    //! [`register_metrics`](crate::ClusterKit::register_metrics).
     //!
-    //! Names get the prefix `clusterkit_`. Begin them with `app_`, as no metric of ClusterKit ever does, and use only ASCII
-    //! letters, digits and `_`.
+    //! Metric names get the prefix `clusterkit_`. Begin your names with `app_`, which ClusterKit
+    //! never uses for its own metrics, and use only ASCII letters, digits and `_`.
 
     pub use clusterkit_core::control::ControlStats;
     pub use clusterkit_http::DurationHistogram;
@@ -220,7 +234,8 @@ pub mod transport {
     //! | [`Network`] | the connections below HTTP and TLS, as for a proxy, a tunnel or an overlay | [`Options::environment`](crate::Options::environment) |
     //! | [`CustomTransport`] | the RPCs between nodes, as for a message bus. The cluster then cannot be secured | [`Options::peer_transport`](crate::Options::peer_transport) |
     //!
-    //! [`PeerTransport`] also selects between the built-in transports. [`net`](crate::net) has the types that a network uses.
+    //! [`PeerTransport`] also selects between the built-in transports. [`net`](crate::net) has the
+    //! types that a network uses.
 
     pub use clusterkit_base::net::Network;
     pub use clusterkit_base::transport::{
@@ -229,7 +244,8 @@ pub mod transport {
     pub use clusterkit_http::transport::PeerTransport;
 }
 
-/// What the other crates of ClusterKit need from this one beyond its API. Any release may change it.
+/// What the other crates of ClusterKit need from this one beyond its API. Any release may change
+/// it.
 #[doc(hidden)]
 pub mod internal {
     pub use clusterkit_base::input::{shell_word, switch};

@@ -1,7 +1,8 @@
 //! [`TestCluster`]: a cluster in one process, for the integration tests of an application.
 //!
-//! Its nodes are real: they use disks, sockets and Raft. Only the links between them can be cut. To test an application under
-//! thousands of random faults in virtual time, use the crate `clusterkit-sim` instead.
+//! Its nodes are real: they use disks, sockets and Raft. Only the links between them can be cut. To
+//! test an application under thousands of random faults in virtual time, use the crate
+//! `clusterkit-sim` instead.
 
 mod application;
 mod hooks;
@@ -37,21 +38,24 @@ pub use hooks::{HookDefect, LostWrite, check_hooks};
 use test_clock::TestClock;
 pub use transport::{TransportViolation, check_transport};
 
-/// How long a condition may take. Much longer than normal, so that only a hang fails.
+/// How long a test waits for a condition. This is much longer than normal, so that only a hang
+/// fails.
 const LIMIT: Duration = Duration::from_secs(60);
-/// How long a node may take to stop. One that is cut off takes all of it.
+/// How long a node may take to stop. A node that is cut off takes all of this time.
 const STOP_LIMIT: Duration = Duration::from_millis(500);
 
-/// Starts the instance of the application on a node, which has a number from 1 on.
+/// Starts the instance of the application on a node. Nodes are numbered from 1.
 type Start = Arc<dyn Fn(usize, Options) -> Starting + Send + Sync>;
 type Starting = BoxFuture<'static, Result<Box<dyn Application>, StartError>>;
 
-/// Several nodes in this process, with the ids `node-1`, `node-2` and so on. They notice a failure after about 0.2 s
-/// ([`Profile::Fast`]). So they also lose their leases for a moment when the machine stands still for that long. On a
-/// shared machine, set [`Profile::Lan`] in [`start_with`](Self::start_with), or repeat requests that get 503.
+/// Several nodes in this process, with the ids `node-1`, `node-2` and so on. They notice a failure
+/// after about 0.2 s ([`Profile::Fast`]). So they also lose their leases for a moment when the
+/// machine stalls for that long. On a shared machine, set [`Profile::Lan`] in
+/// [`start_with`](Self::start_with), or retry requests that get 503.
 ///
-/// [`start_application`](Self::start_application) runs an application that starts its node itself, such as a `Replica`. If its
-/// replicas diverge, [`shutdown`](Self::shutdown) or dropping the cluster panics with the call that has caused it.
+/// [`start_application`](Self::start_application) runs an application that starts its node itself,
+/// such as a `Replica`. If its replicas diverge, [`shutdown`](Self::shutdown) or dropping the
+/// cluster panics, with a message that names the call that caused the divergence.
 ///
 /// # Examples
 /// ```
@@ -89,11 +93,13 @@ impl Drop for TestCluster {
     }
 }
 
-/// A loopback port that the system gives to no other socket while this value lives, for a server that starts later or
-/// restarts. A port that was merely free a moment ago can be taken by any test that runs in parallel.
+/// A loopback port that the system gives to no other socket while this value lives, for a server
+/// that starts later or restarts. A port that was merely free a moment ago can be taken by any test
+/// that runs in parallel.
 ///
-/// Connections are refused until a server listens there. The server must set `SO_REUSEADDR`, as nodes and the listeners of
-/// `std` and tokio do. The port is held only on Linux; other systems would refuse the server.
+/// Connections are refused until a server listens there. The server must set `SO_REUSEADDR`, as
+/// nodes and the listeners of `std` and tokio do. The port is held only on Linux; other systems
+/// would refuse the server.
 #[derive(Debug)]
 pub struct ReservedPort {
     port: u16,
@@ -133,7 +139,7 @@ impl ReservedPort {
 }
 
 struct TestNode {
-    /// Stays the same when the node starts again.
+    /// The address stays the same when the node restarts.
     address: String,
     _port: ReservedPort,
     running: Option<Box<dyn Application>>,
@@ -150,16 +156,17 @@ impl TestCluster {
     /// Starts a cluster of `count` nodes, and waits until it is [`settled`](Self::settled).
     ///
     /// # Errors
-    /// The first node that does not start.
+    /// The error of the first node that fails to start.
     pub async fn start(count: usize) -> Result<Self, StartError> {
         Self::start_with(count, |_, options| options).await
     }
 
-    /// Starts a cluster whose nodes have the options that `change` returns: for example with the application's hooks. It gets the
-    /// number of the node, from 1 on, and is called for each start of a node.
+    /// Starts a cluster whose nodes have the options that `change` returns, for example with the
+    /// application's hooks. `change` gets the number of the node, counted from 1, and is called for
+    /// each start of a node.
     ///
     /// # Errors
-    /// The first node that does not start.
+    /// The error of the first node that fails to start.
     ///
     /// # Panics
     /// When the directory for temporary files cannot be used.
@@ -172,7 +179,8 @@ impl TestCluster {
     }
 
     async fn form(count: usize, start: Start) -> Result<Self, StartError> {
-        // The tests of a binary share one process, and macOS gives it 256 files: enough for two clusters.
+        // The tests of a binary share one process, and macOS limits it to 256 open files, which is
+        // only enough for two clusters.
         clusterkit_base::net::raise_open_file_limit();
         let directory = tempfile::tempdir().expect("a test needs a directory for temporary files");
         let mut cluster = Self {
@@ -235,7 +243,7 @@ impl TestCluster {
     /// Returns the node with this number, from 1 on.
     ///
     /// # Panics
-    /// When it does not run.
+    /// When the node is not running.
     #[must_use]
     pub fn node(&self, number: usize) -> &ClusterKit {
         self.instance(number).node()
@@ -259,7 +267,7 @@ impl TestCluster {
     /// Starts one more node, and returns its number.
     ///
     /// # Errors
-    /// The node does not start.
+    /// The error of the node, if it fails to start.
     pub async fn add(&mut self) -> Result<usize, StartError> {
         let number = self.nodes.len() + 1;
         let node = self.start_node(number).await?;
@@ -271,13 +279,13 @@ impl TestCluster {
         self.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// Kills a node: the others hear nothing more from it. The application's code still shuts down gracefully, so test
-    /// with real processes what a crash does to its files.
+    /// Kills a node: the others hear nothing more from it. The application's code still shuts down
+    /// gracefully, so use real processes to test what a crash does to its files.
     pub async fn kill(&mut self, number: usize) {
         let instance = self.take(number);
         let port = port_of(instance.node().address());
         let before = locked(&self.cuts).clone();
-        // Otherwise the others hear its goodbye.
+        // Cut its links first, or the other nodes would hear its goodbye.
         self.cut(|from, to| from == number || to == port);
         instance.shutdown().await;
         *locked(&self.cuts) = before;
@@ -290,8 +298,9 @@ impl TestCluster {
         number
     }
 
-    /// Advances the time of the cluster by `time`, so that a test need not wait for a timer. The timers that are then due fire in
-    /// a moment. Timeouts, such as those of failure detection and of clients, keep the real time.
+    /// Advances the time of the cluster by `time`, so that a test need not wait for a timer. The
+    /// timers that are then due fire shortly afterwards. Timeouts, such as those of failure
+    /// detection and of clients, still run in real time.
     pub fn advance(&self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         self.ahead_ms.fetch_add(millis, Ordering::Relaxed);
@@ -314,7 +323,7 @@ impl TestCluster {
     /// Restarts a node that was killed or stopped, with its data.
     ///
     /// # Errors
-    /// The node does not start.
+    /// The error of the node, if it fails to start.
     pub async fn restart(&mut self, number: usize) -> Result<(), StartError> {
         self.nodes[number - 1].running = Some(self.start_again(number).await?);
         Ok(())
@@ -335,7 +344,8 @@ impl TestCluster {
         self.cut(|from, to| side.contains(&from) != ports.contains(&to));
     }
 
-    /// Cuts the link on which one node calls another one.
+    /// Cuts the link in one direction: the node `from` can no longer send requests to the node
+    /// `to`.
     pub fn cut_link(&self, from: usize, to: usize) {
         let port = port_of(&self.nodes[to - 1].address);
         self.cut(|one, other| (one, other) == (from, port));
@@ -363,8 +373,9 @@ impl TestCluster {
         self.assert_no_divergence();
     }
 
-    /// Waits until the replicas have checked the writes so far, and returns the text of the alarm `divergence`, if it is raised.
-    /// After this call, the cluster does not panic because of that alarm.
+    /// Waits until the replicas have checked the writes so far, and returns the text of the alarm
+    /// `divergence`, if it is raised. After this call, the cluster does not panic because of that
+    /// alarm.
     pub async fn divergence(&self) -> Option<String> {
         self.finish_checks().await;
         self.knows_divergence.store(true, Ordering::Relaxed);
@@ -395,8 +406,9 @@ impl TestCluster {
         }
     }
 
-    /// Waits until all running nodes know the same topology, each partition has a primary among them, and their replicas are in sync.
-    /// Heal the network first: a node that is cut off does not know the newest topology.
+    /// Waits until all running nodes know the same topology, each partition has a primary among
+    /// them, and their replicas are in sync. Heal the network first: a node that is cut off does
+    /// not know the newest topology.
     ///
     /// # Panics
     /// When that takes longer than a minute.
@@ -407,7 +419,8 @@ impl TestCluster {
         .await;
     }
 
-    /// Waits until the newest topology names a running node as the primary of `key`, and returns its number.
+    /// Waits until the newest topology names a running node as the primary of `key`, and returns
+    /// its number.
     ///
     /// # Panics
     /// When that takes longer than a minute.
@@ -433,7 +446,7 @@ impl TestCluster {
         let is_complete = |node: &ClusterKit| {
             let most = node.inner.settings.max_voters as usize;
             let wanted = self.nodes.len().min(most);
-            // Their number is odd.
+            // The number of voters is always odd.
             node.inner.settings.engine.is_some()
                 || node.metrics().log.voters.len() >= wanted - (wanted + 1) % 2
         };
@@ -502,7 +515,7 @@ fn port_of(address: &str) -> u16 {
     port.unwrap_or_default()
 }
 
-/// The pairs of a node and a port that it does not reach.
+/// The links that are cut, each as the number of a node and a port that it cannot reach.
 type Cuts = Arc<Mutex<BTreeSet<(usize, u16)>>>;
 
 fn locked(cuts: &Cuts) -> std::sync::MutexGuard<'_, BTreeSet<(usize, u16)>> {

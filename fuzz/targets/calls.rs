@@ -1,4 +1,5 @@
-//! Sends the input as the frames of typed calls to a node that serves some, and decodes it as a reply.
+//! Sends the input as frames of typed calls to a node that serves such calls, and also decodes the
+//! input as a reply.
 //!
 //! The node runs in this process on a network in memory. A panic in any of its tasks is a finding.
 #![no_main]

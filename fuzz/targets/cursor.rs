@@ -1,7 +1,9 @@
-//! Parses cursors and bookmarks of the change feed, as a client may send them, and writes cursors with any positions.
+//! Parses cursors and bookmarks of the change feed, as a client may send them, and writes cursors
+//! with any positions.
 //!
-//! Both round trips preserve the value. No text expands, which bounds the memory: every position takes characters when
-//! it is written again. No error repeats a long text.
+//! Both round trips preserve the value. Parsing never expands a text, which bounds the memory:
+//! every parsed position takes up characters when it is written again. No error message repeats a
+//! long text.
 #![no_main]
 
 use std::collections::BTreeMap;

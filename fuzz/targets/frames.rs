@@ -1,6 +1,7 @@
 //! Feeds bytes to the decoder of a link, at once and in pieces.
 //!
-//! Both give the same frames, none above the limit. A request or response that decodes survives another round trip.
+//! Both ways give the same frames, and no frame exceeds the limit. A request or response that
+//! decodes survives another round trip.
 #![no_main]
 
 #[allow(

@@ -1,7 +1,8 @@
-//! Lets the agent find the key of a request. The first line of the input is the target, each further one a header.
+//! Lets the agent find the key of a request. The first line of the input is the request target, and
+//! each further line is a header.
 //!
-//! The owner finds the same key as the forwarding node, and so does a server that decodes the path before it splits it.
-//! No accepted path is that of a hook.
+//! The owner finds the same key as the forwarding node, and so does a server that decodes the path
+//! before it splits it. No accepted path is the path of a hook.
 #![no_main]
 #![allow(dead_code, reason = "the modules belong to another crate")]
 

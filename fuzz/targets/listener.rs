@@ -1,6 +1,8 @@
-//! Sends the input to the port of a secured node, as an unauthenticated caller: TLS handshakes, request heads and queries.
+//! Sends the input to the port of a secured node, as an unauthenticated caller: TLS handshakes,
+//! request heads and queries.
 //!
-//! The node runs in this process on a network in memory, and can open no connection. A panic in any of its tasks is a finding.
+//! The node runs in this process on a network in memory, and can open no connection. A panic in any
+//! of its tasks is a finding.
 #![no_main]
 
 mod memory;
@@ -15,7 +17,8 @@ use self::memory::server::Server;
 /// How long a response may take. A watch has no end.
 const TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Ends a head that has no end yet, and lets the server close the connection after its responses.
+/// Terminates a request head that is not terminated yet, and lets the server close the connection
+/// after its responses.
 const END: &[u8] = b"\r\nconnection: close\r\n\r\n";
 
 static SERVER: LazyLock<Server<ClusterKit>> = LazyLock::new(|| {

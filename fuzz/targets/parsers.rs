@@ -1,4 +1,5 @@
-//! Parses the input as a token, a certificate, a query, and each message of a node that is not a member yet.
+//! Parses the input as a token, a certificate, a query, and each message of a node that is not a
+//! member yet.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -23,7 +24,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
         [0, rest @ ..] => token(rest),
         [1, rest @ ..] => query(rest),
         [3, rest @ ..] => certificate(rest),
-        // A record begins with 2.
+        // An encoded record begins with the byte 2.
         _ => messages(bytes),
     }
 });
@@ -44,7 +45,7 @@ fn query(bytes: &[u8]) {
     assert_eq!(unescape(&escape_bytes(bytes)), bytes);
 }
 
-/// Random bytes are rarely DER, so they also serve as changes to a valid certificate.
+/// Random bytes are rarely valid DER, so they are also applied as changes to a valid certificate.
 fn certificate(bytes: &[u8]) {
     let _ = certified_key(bytes);
     let mut changed = CERTIFICATE.clone();

@@ -1,6 +1,7 @@
 //! Writes records to the WAL of `clusterkit-replica`, damages the file, and opens it again.
 //!
-//! A damaged WAL is refused, or has the first records unchanged. No record makes the replay panic.
+//! A damaged WAL is either refused, or yields a prefix of the records unchanged. No record makes
+//! the replay panic.
 #![no_main]
 
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use clusterkit::disk::{Directory, OsDirectory};
 use clusterkit_replica::fuzzing::{FILE, append, records, replay};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    // The first line has the damage, each further one is a record.
+    // The first line describes the damage, and each further line is a record.
     let mut lines = input.split(|byte| *byte == b'\n');
     let damage = lines.next().unwrap_or_default();
     let written: Vec<&[u8]> = lines.filter(|line| !line.is_empty()).take(8).collect();

@@ -4,8 +4,8 @@
 //!
 //! The documentation tests run all other programs on the front pages.
 //!
-//! `cargo xtask compat` sets `RELEASED_MANUAL` to a folder with the pages of the previous release, and with its
-//! templates. Their programs then take the place of today's.
+//! `cargo xtask compat` sets `RELEASED_MANUAL` to a folder with the pages and the templates of the
+//! previous release. Their programs then replace the current ones.
 
 use std::error::Error;
 use std::fmt::Write as _;

@@ -1,3 +1,3 @@
-//! Cargo needs a target in every package. `Cargo.toml` says what this one is for.
+//! Cargo needs a target in every package. `Cargo.toml` says what this package is for.
 
 fn main() {}

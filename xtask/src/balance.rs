@@ -1,5 +1,5 @@
-//! Checks views with the verifier of the placement module: whether they are balanced, and how many transfers the step
-//! from one to the other needs.
+//! Checks views with the verifier of the placement module: whether they are balanced, and how many
+//! replica transfers are needed to get from one view to another.
 //!
 //! It checks the views that real nodes return over HTTP, not the plans that they report.
 
@@ -12,8 +12,8 @@ use clusterkit_core::placement::{
 
 use crate::harness::View;
 
-/// Checks that every node has its share of replicas and primaries by weight and zone, and that a new
-/// plan would change nothing.
+/// Checks that every node has its share of replicas and primaries by weight and zone, and that a
+/// new plan would change nothing.
 pub fn balanced(view: &View) -> anyhow::Result<()> {
     let input = input(view, view)?;
     let shares = shares(&input)?;

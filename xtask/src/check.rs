@@ -30,7 +30,8 @@ pub(crate) struct TestArgs {
     /// Run only this step (repeatable).
     #[arg(long = "step", value_enum)]
     steps: Vec<Step>,
-    /// Run every step: also lints, the compatibility check, clusters of real processes, external tools and long runs.
+    /// Run every step: also lints, the compatibility check, clusters of real processes, external
+    /// tools and long runs.
     #[arg(long, conflicts_with = "steps")]
     full: bool,
     /// Stop at the first step that fails.
@@ -61,7 +62,8 @@ pub(crate) struct TestArgs {
 }
 
 impl TestArgs {
-    /// Turns the `result` of `step` into a failure if it is a skip that is denied.
+    /// Turns the `result` of `step` into a failure if the step was skipped and `--deny-skips`
+    /// forbids that.
     fn deny_skip(&self, step: Step, result: anyhow::Result<()>) -> anyhow::Result<()> {
         let is_denied = self.deny_skips && !self.may_skip.contains(&step);
         match result {
@@ -92,7 +94,8 @@ enum Step {
     Weight,
     /// Clippy with warnings denied, for all targets.
     Clippy,
-    /// Clippy for the clients alone, which must build without the server, and for the node without the features of the examples.
+    /// Clippy for the clients alone, which must build without the server, and for the node without
+    /// the features of the examples.
     ClippyClient,
     /// `cargo doc` with warnings denied.
     Docs,
@@ -108,23 +111,28 @@ enum Step {
     Examples,
     /// The dashboard in a browser. Needs chromedriver.
     Dashboard,
-    /// The manifests in `deploy`, and that the chart renders them. Needs kubernetes-validate and Helm.
+    /// The manifests in `deploy`, and that the chart renders them. Needs kubernetes-validate and
+    /// Helm.
     Kubernetes,
     /// The unit file in `deploy`. Needs systemd-analyze.
     Systemd,
     /// The Python program of `docs/reference/hashing.md`. Needs the Python package xxhash.
     Hashing,
-    /// Lints and types of the Python files, and the tests of the Python client. Needs `pip install './clients/python[test]'`.
+    /// Lints and types of the Python files, and the tests of the Python client. Needs
+    /// `pip install './clients/python[test]'`.
     Python,
-    /// `clusterkit-agent` on real processes, and its Python example. Needs what `python` does, and its tests' requirements.
+    /// `clusterkit-agent` on real processes, and its Python example. Needs what `python` does, and
+    /// its tests' requirements.
     Agent,
-    /// The example `resp` with Valkey's clients, and beside its server. Needs Valkey, and its tests' requirements.
+    /// The example `resp` with Valkey's clients, and beside its server. Needs Valkey, and its
+    /// tests' requirements.
     Resp,
     /// The agent's Go example. Needs Go.
     Go,
     /// The manual as a book. Needs mdbook.
     Book,
-    /// The programs of the documentation in packages outside the workspace, which compile all dependencies again.
+    /// The programs of the documentation in packages outside the workspace, which compile all
+    /// dependencies again.
     Outside,
     /// Clippy for each published crate alone, without features and with each one.
     Features,
@@ -134,9 +142,11 @@ enum Step {
     Dist,
     /// Clippy for macOS on arm64. Needs its standard library.
     Macos,
-    /// Clippy for Windows, and `clusterkit dev` runs under Wine. Needs its standard library, MinGW and Wine.
+    /// Clippy for Windows, and `clusterkit dev` runs under Wine. Needs its standard library, MinGW
+    /// and Wine.
     Windows,
-    /// Clippy for Linux on arm64, and a node runs under qemu. Needs its standard library and qemu-user.
+    /// Clippy for Linux on arm64, and a node runs under qemu. Needs its standard library and
+    /// qemu-user.
     Arm64,
     /// The licences and sources of all dependencies. Needs cargo-deny.
     Licences,
@@ -146,11 +156,13 @@ enum Step {
     Fuzz,
     /// Rolling upgrades from the previous release, which is compiled first.
     Upgrade,
-    /// Six nodes balance a skewed load, also in the dashboard. Only a release build sustains that load on two cores.
+    /// Six nodes balance a skewed load, also in the dashboard. Only a release build sustains that
+    /// load on two cores.
     Balancing,
     /// The files of `deploy` as containers. Needs Docker.
     Containers,
-    /// The Helm chart on a real control plane. Needs root, etcd, Helm 4, and the servers and the client of Kubernetes.
+    /// The Helm chart on a real control plane. Needs root, etcd, Helm 4, and the servers and the
+    /// client of Kubernetes.
     Chart,
     /// The example `bucket`, a package with large dependencies.
     Bucket,
@@ -292,7 +304,8 @@ impl Step {
             Self::Containers => scenarios(&["containers"]),
             Self::Chart => chart(),
             Self::Bucket => {
-                // In the target directory of the workspace, what both need is compiled once.
+                // Using the workspace's target directory means that the dependencies which both
+                // need are compiled only once.
                 let shared = format!("{BUCKET} --target-dir target");
                 clippy(&format!("{shared} --all-targets"))?;
                 cargo(&format!("test {shared}"))
@@ -309,7 +322,8 @@ impl Step {
     }
 }
 
-/// Runs the chosen steps and prints the duration and the CPU time of each. `cli` is the command line of xtask.
+/// Runs the chosen steps and prints the duration and the CPU time of each. `cli` is the command
+/// line of xtask.
 pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
     if let Some(package) = &args.package {
         let filters: Vec<&str> = args.filters.iter().map(String::as_str).collect();
@@ -445,7 +459,7 @@ fn resp() -> anyhow::Result<()> {
 }
 
 fn chart() -> anyhow::Result<()> {
-    // The network has no way out, and all processes end with the namespaces.
+    // The network namespace has no route to the outside, and all processes end with the namespaces.
     const ISOLATED: &str = "unshare --net --pid --mount-proc --kill-child";
     needs_etcd()?;
     for probe in [
@@ -487,7 +501,7 @@ fn xtask(line: &str) -> anyhow::Result<()> {
 }
 
 fn scenarios(names: &[&str]) -> anyhow::Result<()> {
-    // `cluster-test` succeeds if it skips one, and the step would count as passed.
+    // `cluster-test` succeeds if it skips a scenario, and the step would then count as passed.
     for name in names {
         crate::scenarios::check_tools(name)?;
     }
@@ -497,7 +511,8 @@ fn scenarios(names: &[&str]) -> anyhow::Result<()> {
     ))
 }
 
-/// Lets systemd check the unit file. It only warns about most mistakes, so any line about the unit fails.
+/// Lets systemd check the unit file. systemd only warns about most mistakes, so any output about
+/// the unit fails the check.
 fn verify_unit() -> anyhow::Result<()> {
     const UNIT: &str = "my-service.service";
     let text = std::fs::read_to_string(workspace::root()?.join("deploy").join(UNIT))?;

@@ -1,4 +1,5 @@
-//! Runs the lints so that a warning fails them, and lets rustdoc reuse the libraries that clippy has checked.
+//! Runs the lints so that a warning fails them, and lets rustdoc reuse the libraries that clippy
+//! has checked.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,8 +12,8 @@ pub(crate) fn deny_warnings(command: &mut Command) -> anyhow::Result<()> {
     run_command(command.env("CARGO_BUILD_WARNINGS", "deny"))
 }
 
-/// Returns `cargo check` or `cargo doc` for the workspace, with the variables that `cargo clippy` sets: cargo keeps
-/// separate results for each wrapper of rustc.
+/// Returns `cargo check` or `cargo doc` for the workspace, with the variables that `cargo clippy`
+/// sets: cargo keeps separate results for each wrapper of rustc.
 pub(crate) fn cargo_as_clippy(subcommand: &str) -> anyhow::Result<Command> {
     let sysroot = Command::new("rustc").args(["--print", "sysroot"]).output();
     let sysroot = String::from_utf8(sysroot.context("cannot run rustc")?.stdout)?;

@@ -70,8 +70,8 @@ pub fn agreed(views: &BTreeMap<String, View>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that every partition has a primary and all its replicas, in sync and on different live nodes, and that no
-/// move is in progress.
+/// Checks that every partition has a primary and all its replicas, in sync and on different live
+/// nodes, and that no move is in progress.
 pub fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()> {
     let active = view.active();
     ensure!(
@@ -119,9 +119,9 @@ pub fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that the cluster copied no more replicas than necessary, and returns their number. The plans must prove their
-/// minimum. Their sum must be the smallest number of transfers that leads from `before` to a balanced placement on the
-/// nodes of `after`.
+/// Checks that the cluster copied no more replicas than necessary, and returns the number that it
+/// copied. Each plan must prove its minimum. The sum of these minimums must be the smallest number
+/// of transfers that leads from `before` to a balanced placement on the nodes of `after`.
 pub fn moved_the_minimum(
     before: &View,
     after: &View,
@@ -148,8 +148,8 @@ pub fn moved_the_minimum(
     Ok(moved)
 }
 
-/// Returns the number of in-sync replicas on the right nodes, and the number that there should be. This shows the
-/// progress of the recovery. Replicas beyond a node's share by weight do not count.
+/// Returns the number of in-sync replicas on the right nodes, and the number that there should be.
+/// This shows the progress of the recovery. Replicas beyond a node's share by weight do not count.
 pub fn replicas_in_place(view: &View, expected: &[String]) -> (usize, usize) {
     let nodes = expected.len().max(1);
     let wanted = view.partitions.len() * view.replication_factor.min(nodes);

@@ -17,15 +17,16 @@ use xtask::os::{self, Signal};
 use xtask::runtime;
 use xtask::skew::{self, Skew};
 
-/// The base port of the clusters that [`check_three_nodes`] starts: above those of a developer's own cluster.
+/// The base port of the clusters that [`check_three_nodes`] starts. It is above the ports of a
+/// developer's own cluster.
 const CHECK_PORT: u16 = 28_200;
 /// The base port of `clusterkit dev`.
 const DEFAULT_PORT: u32 = 28_000;
 /// How long one node's keys stay hot under `--load`.
 const HOT_FOR: Duration = Duration::from_secs(60);
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(120);
-/// Ctrl-C reaches `clusterkit dev` too, and a second signal would make it kill its nodes. So a signal is forwarded only
-/// if it still runs after this time.
+/// Ctrl-C reaches `clusterkit dev` too, and a second signal would make it kill its nodes. So a
+/// signal is forwarded only if `clusterkit dev` still runs after this time.
 const FORWARD_AFTER: Duration = Duration::from_secs(3);
 
 /// Options of `cargo xtask dev`.
@@ -34,17 +35,19 @@ pub(crate) struct DevArgs {
     /// The control plane of the cluster.
     #[arg(long, value_enum, default_value = "raft")]
     control_plane: ControlPlane,
-    /// Write hot keys that are all on one node, and let the cluster balance them. Every minute another node gets hot.
+    /// Write hot keys that are all on one node, and let the cluster balance them. Every minute
+    /// another node gets hot.
     #[arg(long)]
     load: bool,
-    /// Options of `clusterkit dev`, such as `--nodes 5`, `--zones a,b`, `--port 29000` or `--keep DIR`.
+    /// Options of `clusterkit dev`, such as `--nodes 5`, `--zones a,b`, `--port 29000` or
+    /// `--keep DIR`.
     #[arg(allow_hyphen_values = true, value_name = "OPTION")]
     options: Vec<String>,
 }
 
 impl DevArgs {
-    /// Returns the control plane, and the options of `clusterkit dev`. After the first of these, clap takes
-    /// `--control-plane` for another one.
+    /// Returns the control plane, and the options of `clusterkit dev`. Once clap has seen one of
+    /// these options, it treats a later `--control-plane` as one of them too.
     fn split(&self) -> anyhow::Result<(ControlPlane, Vec<&str>)> {
         let mut control_plane = self.control_plane;
         let mut options = Vec::new();
@@ -65,7 +68,7 @@ impl DevArgs {
         Ok((control_plane, options))
     }
 
-    /// Returns the address of the first node, if it is to get a load.
+    /// Returns the address of the first node if `--load` is given.
     fn loaded(&self) -> Option<String> {
         let words = self.options.iter().flat_map(|option| option.split('='));
         let port = words.skip_while(|word| *word != "--port").nth(1);
@@ -77,7 +80,8 @@ impl DevArgs {
     }
 }
 
-/// Runs `clusterkit dev`, and exits with its exit code. On Raft and without a load, it replaces this process.
+/// Runs `clusterkit dev`, and exits with its exit code. On Raft and without a load,
+/// `clusterkit dev` replaces this process.
 pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
     let (control_plane, options) = args.split()?;
     if control_plane == ControlPlane::Etcd {
@@ -137,7 +141,7 @@ fn start_etcd(dev: &mut Command) -> anyhow::Result<Etcd> {
     let urls = etcd.urls();
     println!("etcd    {urls}");
     for (name, _) in std::env::vars_os() {
-        // They are meant for another etcd.
+        // These inherited variables are meant for another etcd.
         if name.to_string_lossy().starts_with("CLUSTERKIT_ETCD_") {
             dev.env_remove(name);
         }
@@ -147,7 +151,7 @@ fn start_etcd(dev: &mut Command) -> anyhow::Result<Etcd> {
     Ok(etcd)
 }
 
-/// Runs `dev` until it exits, with a load if there is a `seed` for one.
+/// Runs `dev` until it exits. If `seed` is given, a load is sent to the cluster at that address.
 fn supervise(mut dev: Command, seed: Option<&str>) -> anyhow::Result<ExitStatus> {
     let mut dev = dev.spawn().context("cannot run `clusterkit dev`")?;
     let mut wait = async |timeout: Duration| {
@@ -182,7 +186,8 @@ pub(crate) fn check(control_plane: ControlPlane) -> anyhow::Result<()> {
     check_three_nodes(&cli, xtask.arg("xtask"), control_plane, None)
 }
 
-/// Runs the subcommand `dev` of `launcher`, and checks with `cli` that three nodes form a cluster and shut down cleanly.
+/// Runs the subcommand `dev` of `launcher`, and checks with `cli` that three nodes form a cluster
+/// and shut down cleanly.
 pub(crate) fn check_three_nodes(
     cli: &Path,
     launcher: &mut Command,
@@ -192,7 +197,8 @@ pub(crate) fn check_three_nodes(
     with_three_nodes(cli, launcher, control_plane, application, |_, _| Ok(()))
 }
 
-/// As [`check_three_nodes`], and runs `test` on the healthy cluster. It gets the input of `dev`, and the addresses.
+/// Like [`check_three_nodes`], but also runs `test` on the healthy cluster. `test` gets the
+/// standard input of `dev`, and the addresses of the nodes.
 pub(crate) fn with_three_nodes(
     cli: &Path,
     launcher: &mut Command,

@@ -1,8 +1,10 @@
-//! `cargo xtask example`: runs one of three ways to replicate data, while a node fails and another one joins.
+//! `cargo xtask example`: runs one of three ways to replicate data, while a node fails and another
+//! one joins.
 //!
-//! `sync`: the client writes to all replicas. `async`: the client writes to the primary, which replicates the write
-//! after acknowledging it. `server-side`: the client sends to any node, and the nodes do the rest. The nodes of the
-//! first two run the example `copies`, those of the last one `kv`.
+//! `sync`: the client writes to all replicas. `async`: the client writes to the primary, which
+//! replicates the write after acknowledging it. `server-side`: the client sends to any node, and
+//! the nodes do the rest. With the first two strategies the nodes run the example `copies`, and
+//! with the last one they run `kv`.
 
 #[path = "../../clusterkit-examples/src/bin/copies-client/client.rs"]
 mod copies_client;
@@ -28,7 +30,8 @@ use self::copies_client::{CopiesClient, Mode};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a write or a read is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long a node may be down before its partitions are copied to other nodes: short, so that this can be seen.
+/// How long a node may be down before its partitions are copied to other nodes. It is short, so
+/// that the example can show the repair.
 const REPAIR_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for a write or a read with all attempts, and for the cluster to recover.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -195,9 +198,9 @@ fn table(phases: &[String], figures: &[(Duration, Vec<Duration>)]) -> String {
 
 /// A client of the running service.
 enum Service {
-    /// Of `copies`.
+    /// A client of `copies`.
     Copies(CopiesClient),
-    /// Of `kv`.
+    /// A client of `kv`.
     Any {
         client: RoundRobinClient,
         http: HttpClient,

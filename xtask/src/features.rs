@@ -1,6 +1,8 @@
-//! The step `features` of `cargo xtask test`: lints each published crate alone, without features and with each one.
+//! The step `features` of `cargo xtask test`: lints each published crate alone, without features
+//! and with each single feature.
 //!
-//! A build of the workspace unifies the features of all members, so it accepts code that uses a feature without its `cfg`.
+//! A build of the workspace unifies the features of all members, so it accepts code that uses a
+//! feature without its `cfg`.
 
 use anyhow::ensure;
 use serde_json::Value;
@@ -22,7 +24,8 @@ pub(crate) fn check() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns cargo's options for each build. `default` counts as a feature, and `planted` is only for the simulator.
+/// Returns cargo's options for each build. `default` counts as a feature, and `planted` is only for
+/// the simulator.
 fn selections(metadata: &Value) -> Vec<String> {
     let packages = metadata["packages"].as_array().into_iter().flatten();
     let mut selections = Vec::new();

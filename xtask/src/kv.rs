@@ -28,7 +28,7 @@ pub struct Records {
 /// The response of a primary to an accepted write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acceptance {
-    /// The node.
+    /// The node that accepted the write.
     pub node: String,
     /// The partition of the key.
     pub partition: u64,
@@ -154,7 +154,7 @@ impl Records {
         Ok(document["value"].as_str().map(str::to_owned))
     }
 
-    /// Sends `request` to the port for records, otherwise to that of the cluster.
+    /// Sends `request` to the target's port for records, or to its cluster port if it has none.
     async fn send(&self, target: &Target, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let address = target.service("kv").unwrap_or_else(|| target.address());
         self.http

@@ -1,5 +1,5 @@
-//! What the tasks (`main.rs`) and the benchmarks (`../bench`) share: above all the `harness`, which runs clusters of real
-//! processes.
+//! The code that the tasks (`main.rs`) and the benchmarks (`../bench`) share: above all the
+//! `harness`, which runs clusters of real processes.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,

@@ -1,8 +1,8 @@
 //! Development tasks of ClusterKit: `cargo xtask dev`, `test`, `tidy`, `demo`, `cluster-test`.
 //!
 //! This file only reads the command line. Each task has its own module. These tasks are not part of
-//! the product: users run `dev`, `demo` and `cluster-test`, and CI runs `.ci/run`, which calls them.
-//! `../launcher` builds and starts this program.
+//! the product: users run `dev`, `demo` and `cluster-test`, and CI runs `.ci/run`, which calls
+//! them. `../launcher` builds and starts this program.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -45,13 +45,16 @@ struct Cli {
 enum Task {
     /// Build and run a local cluster of `kv`, with its dashboard.
     Dev(dev::DevArgs),
-    /// Check the format and the repository's rules, and run the unit tests and doctests. `--full` runs every check.
+    /// Check the format and the repository's rules, and run the unit tests and doctests. `--full`
+    /// runs every check.
     Test(check::TestArgs),
     /// Check the repository's layers, public API, import circles and documentation links.
     Tidy,
-    /// Check that what the previous release's manual shows works with this build, or has an upgrade step.
+    /// Check that what the previous release's manual shows works with this build, or has an upgrade
+    /// step.
     Compat,
-    /// Check the crates that our libraries pull in, and the size of the README's program, against their budgets.
+    /// Check the crates that our libraries pull in, and the size of the README's program, against
+    /// their budgets.
     Weight(weight::WeightArgs),
     /// Form a cluster of real processes, load data, break it and show that it recovers.
     Demo(demo::DemoArgs),
@@ -76,7 +79,8 @@ enum Task {
 }
 
 fn main() -> ExitCode {
-    // For the tests and nodes that it starts: macOS allows 256 files.
+    // The tests and nodes that this process starts inherit the limit, and macOS allows only 256
+    // open files by default.
     clusterkit_base::net::raise_open_file_limit();
     let outcome = match Cli::parse().task {
         Task::Dev(args) => dev::run(&args),

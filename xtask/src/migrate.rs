@@ -1,7 +1,7 @@
 //! `cargo xtask migrate`: builds and runs the converter for data directories of format 1.
 //!
-//! The converter is the package in `xtask/migrate`. It replays the Raft log with the core of the release that wrote it,
-//! which this task checks out from the history of the repository.
+//! The converter is the package in `xtask/migrate`. It replays the Raft log with the core of the
+//! release that wrote it, which this task checks out from the history of the repository.
 
 use std::ffi::OsString;
 use std::path::{PathBuf, absolute};
@@ -50,8 +50,8 @@ pub(crate) fn run(args: &MigrateArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks out the old release, and returns `cargo SUBCOMMAND` for the converter, in the target directory of the
-/// workspace.
+/// Checks out the old release, and returns `cargo SUBCOMMAND` for the converter, in the target
+/// directory of the workspace.
 pub(crate) fn converter_cargo(subcommand: &str) -> anyhow::Result<Command> {
     let root = root()?;
     check_out(&root, FORMAT_1_RELEASE)?;

@@ -1,4 +1,5 @@
-//! All that xtask does differently on Windows: signals and process groups. `tests/etcd_server.rs` has its own.
+//! Everything that xtask does differently on Windows: signals and process groups.
+//! `tests/etcd_server.rs` has its own code for these.
 
 use std::io;
 use std::process::Command;
@@ -31,7 +32,8 @@ pub fn send(pid: u32, signal: Signal) -> anyhow::Result<()> {
     Err(crate::skipped::Skipped(reason).into())
 }
 
-/// Keeps Ctrl-C in the terminal from the process of `command`.
+/// Puts the process of `command` into its own process group, so that Ctrl-C in the terminal does
+/// not reach it.
 pub fn in_own_process_group(command: &mut Command) -> &mut Command {
     #[cfg(unix)]
     return std::os::unix::process::CommandExt::process_group(command, 0);

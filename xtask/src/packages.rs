@@ -1,7 +1,10 @@
-//! The step `packages` of `cargo xtask test`: uses ClusterKit as a user does, from outside the checkout.
+//! The step `packages` of `cargo xtask test`: uses ClusterKit as a user does, from outside the
+//! checkout.
 //!
-//! An application is built and the CLI is installed twice: from the unpacked output of `cargo package`, and from a git URL,
-//! which has what is committed. Each pair then runs three nodes. The CLI from git also writes a service, which is tested.
+//! An application is built and the CLI is installed twice: once from the unpacked output of
+//! `cargo package`, and once from a git URL, which has only the committed files. Each pair of
+//! application and CLI then runs three nodes. The CLI from git also generates a service, which is
+//! tested.
 
 use std::fs;
 use std::path::Path;
@@ -16,8 +19,8 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CLI: &str = "clusterkit-cli";
 /// All builds share this target directory, and with it the third-party crates.
 const TARGET: &str = "target/packages";
-/// What the application depends on, with the features that need further files or crates. These crates depend on all our
-/// other libraries.
+/// What the application depends on, with the features that need further files or crates. These
+/// crates depend on all our other libraries.
 const DEPENDENCIES: [(&str, &[&str]); 5] = [
     ("clusterkit", &["etcd", "grpc"]),
     ("clusterkit-etcd", &[]),
@@ -47,14 +50,16 @@ pub(crate) fn check() -> anyhow::Result<()> {
 /// Returns a command that builds in [`TARGET`].
 fn cargo(root: &Path, subcommand: &str) -> Command {
     let mut cargo = workspace::cargo();
-    // The workspace's profiles do not apply to packages. These two would take most of the disk space.
+    // The workspace's profiles do not apply to packages. Debug information and incremental builds
+    // would take most of the disk space.
     cargo.envs([("CARGO_PROFILE_DEV_DEBUG", "0"), ("CARGO_INCREMENTAL", "0")]);
     cargo.args([subcommand, "--target-dir"]);
     cargo.arg(root.join(TARGET));
     cargo
 }
 
-/// Runs `clusterkit new` with the CLI that is installed in `directory`, and the test of the package that it writes.
+/// Runs `clusterkit new` with the CLI that is installed in `directory`, and the test of the package
+/// that it writes.
 fn test_new_service(directory: &Path) -> anyhow::Result<()> {
     let root = root()?;
     let service = directory.join("my-service");
@@ -68,8 +73,8 @@ fn test_new_service(directory: &Path) -> anyhow::Result<()> {
     run_command(test.arg("--manifest-path").arg(service.join("Cargo.toml")))
 }
 
-/// Packages the published crates and unpacks them in `directory`. Returns the path of a Cargo configuration that puts these packages
-/// in the place of those on crates.io.
+/// Packages the published crates and unpacks them in `directory`. Returns the path of a Cargo
+/// configuration that uses these packages instead of the versions on crates.io.
 fn unpack(root: &Path, directory: &Path) -> anyhow::Result<String> {
     // This also builds each package, with its binaries, from its archive.
     let options = "--package clusterkit* --allow-dirty --locked --quiet";
@@ -83,7 +88,8 @@ fn unpack(root: &Path, directory: &Path) -> anyhow::Result<String> {
         let Some(name) = name.filter(|name| name.starts_with("clusterkit")) else {
             continue;
         };
-        // `-m`: the files of an archive have a fixed date, by which cargo would take them for unchanged.
+        // `-m` gives the files the current time. In an archive they have a fixed date, so cargo
+        // would consider them unchanged.
         let mut tar = Command::new("tar");
         run_command(tar.arg("-xmzf").arg(&archive).arg("-C").arg(directory))?;
         let package = directory.join(format!("{name}-{VERSION}"));
@@ -99,7 +105,8 @@ fn unpack(root: &Path, directory: &Path) -> anyhow::Result<String> {
     Ok(config.to_string_lossy().into_owned())
 }
 
-/// Builds an application in `directory` that gets our crates from `source`, installs the CLI there, and runs three nodes.
+/// Builds an application in `directory` that gets our crates from `source`, installs the CLI there,
+/// and runs three nodes.
 fn use_from(
     directory: &Path,
     source: &str,
@@ -120,7 +127,7 @@ fn use_from(
     fs::write(app.join("Cargo.toml"), manifest)?;
     let service = root.join("clusterkit-cli/examples/service.rs");
     fs::copy(service, app.join("src/main.rs"))?;
-    // The versions of third-party crates that the workspace is tested with.
+    // The application uses the versions of third-party crates that the workspace is tested with.
     fs::copy(root.join("Cargo.lock"), app.join("Cargo.lock"))?;
 
     let mut build = cargo(&root, "build");

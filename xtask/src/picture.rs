@@ -130,7 +130,8 @@ pub fn balance(before: &View, after: &View, pretty: bool) -> String {
     let most = most.unwrap_or_default().max(1);
     let side = |view: &View, id: &str, index: usize| {
         let (led, other) = held(view, id);
-        // A node with a primary shows at least one cell for it, and the bar does not get longer.
+        // A node with a primary shows at least one cell for it, without making the whole bar
+        // longer.
         let whole = ((led + other) * BAR).div_ceil(most);
         let solid = (led * BAR).div_ceil(most).min(whole);
         let cell = |role: Role, count| role.cell(pretty).to_string().repeat(count);

@@ -45,7 +45,7 @@ where
 pub fn report(error: &anyhow::Error) -> ExitCode {
     eprintln!("{} {error:#}", console::style("error:").red().bold());
     if error.is::<Interrupted>() {
-        // What shells report for a program that SIGINT ended.
+        // This is the exit code that shells report for a program that SIGINT ended.
         ExitCode::from(130)
     } else {
         ExitCode::FAILURE

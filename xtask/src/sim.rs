@@ -26,7 +26,8 @@ pub(crate) struct SimArgs {
     /// cluster whose machines are far apart. Only at the level `core`.
     #[arg(long)]
     hours: Option<u32>,
-    /// Replace Raft in all seeds: by an idealised external log at the level `core`, by a model of etcd at `full`.
+    /// Replace Raft in all seeds: by an idealised external log at the level `core`, by a model of
+    /// etcd at `full`.
     #[arg(long)]
     external_log: bool,
     /// At the level `full`, run the durable objects of the agent in place of `kv`.

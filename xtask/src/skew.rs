@@ -1,4 +1,5 @@
-//! [`Skew`]: a load on `kv` whose keys all begin on one node. `dev`, the scenarios and the benchmark balance it.
+//! [`Skew`]: a load on `kv` whose keys initially all have the same primary. `dev`, the scenarios
+//! and the benchmark let the cluster balance it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,14 +13,15 @@ use tokio::time::MissedTickBehavior;
 use crate::harness::Cluster;
 use crate::kv::Records;
 
-/// The number of hot keys, each in another partition. Six nodes with 256 partitions have at least so many primaries.
+/// The number of hot keys, each in a different partition. With six nodes and 256 partitions, every
+/// node has at least this many primaries.
 const KEYS: usize = 42;
 
 /// The time between two writes of a key, and their timeout.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The load of the busiest node over the mean, at which the cluster counts as balanced.
+/// The ratio of the busiest node's load to the mean load at which the cluster counts as balanced.
 pub const BALANCED: f64 = 1.15;
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -73,7 +75,8 @@ impl Skew {
         }
     }
 
-    /// Returns the load of the busiest of `nodes` nodes over the mean. It follows from the topology alone.
+    /// Returns the ratio of the busiest node's load to the mean load of `nodes` nodes. It is
+    /// computed from the topology alone.
     pub fn imbalance(&self, nodes: usize) -> f64 {
         let mut keys = BTreeMap::<_, usize>::new();
         for key in &self.keys {
@@ -94,7 +97,8 @@ impl Skew {
         waiting.await.map(drop)
     }
 
-    /// Stops the writers. Checks that no write has failed, and that each key has its last value. Returns their number.
+    /// Stops the writers. Checks that no write has failed, and that each key has its last value.
+    /// Returns the number of writes.
     pub async fn finish(mut self) -> anyhow::Result<u64> {
         self.is_over.store(true, Ordering::Relaxed);
         let mut writes = 0;

@@ -5,7 +5,8 @@ use std::fmt;
 use anyhow::ensure;
 use xtask_launcher::works;
 
-/// The error of a step that cannot run on this machine, with the reason. It is a failure only with `--deny-skips`.
+/// The error of a step that cannot run on this machine, with the reason. It is a failure only with
+/// `--deny-skips`.
 #[derive(Debug)]
 pub struct Skipped(pub String);
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use clusterkit_base::clock::wall;
 use jiff::{SignedDuration, Unit};
 
-/// Returns the CPU time of this process and of its children that have ended. Windows does not sum that up.
+/// Returns the CPU time of this process and of its children that have ended. Returns `None` on
+/// Windows, which does not keep that sum.
 pub fn cpu_time() -> Option<Duration> {
     #[cfg(unix)]
     {
@@ -27,7 +28,7 @@ pub fn seed_of_now() -> u64 {
     wall().0 / 1_000 % 1_000_000
 }
 
-/// Returns the smallest of `times` that is not exceeded by `percent` of them (nearest rank).
+/// Returns the percentile `percent` of `times`, by the nearest-rank method.
 pub fn percentile(times: &[Duration], percent: usize) -> Option<Duration> {
     let mut sorted = times.to_vec();
     sorted.sort_unstable();

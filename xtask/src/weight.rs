@@ -1,6 +1,8 @@
-//! `cargo xtask weight`: compares what our libraries cost their users with the budgets in `xtask/budgets.txt`.
+//! `cargo xtask weight`: compares what our libraries cost their users with the budgets in
+//! `xtask/budgets.txt`.
 //!
-//! No figure depends on the speed of the machine. `weight/features.rs` measures each Cargo feature for the manual.
+//! No figure depends on the speed of the machine. `weight/features.rs` measures each Cargo feature
+//! for the manual.
 
 mod features;
 
@@ -22,7 +24,8 @@ const TARGET: &str = "x86_64-unknown-linux-gnu";
 /// The compiler whose code is measured.
 const RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 
-/// The name of the budget for the README's program, which is the example `readme` of the package `manual`.
+/// The name of the budget for the README's program, which is the example `readme` of the package
+/// `manual`.
 const PROGRAM: &str = "readme-code-kb";
 
 /// Our libraries, each with the crates that it must not compile.
@@ -37,7 +40,8 @@ const ABSENT: &[(&str, &[&str])] = &[
 /// Options of `cargo xtask weight`.
 #[derive(Args)]
 pub(crate) struct WeightArgs {
-    /// Print the costs of each feature instead, as in `docs/install.md`. This builds the libraries many times.
+    /// Print the costs of each feature instead, as in `docs/install.md`. This builds the libraries
+    /// many times.
     #[arg(long)]
     features: bool,
 }
@@ -117,20 +121,23 @@ fn libraries() -> anyhow::Result<Vec<String>> {
     Ok(names.map(str::to_owned).collect())
 }
 
-/// Returns the names and versions of `package` and all that it needs, with macros and build dependencies. `options` of cargo choose its features.
+/// Returns the names and versions of `package` and of all crates that it needs, including macros
+/// and build dependencies. `options` are the options of cargo that choose its features.
 fn crates_of(package: &str, options: &[&str]) -> anyhow::Result<BTreeSet<String>> {
     let mut tree = cargo();
     tree.args(["tree", "--locked", "--edges=normal,build", "--prefix=none"]);
     tree.args(["--target", TARGET, "--package", package])
         .args(options);
-    // A configuration of cargo may add the features that other members of the workspace need.
+    // Without this, a configuration of cargo could add the features that other members of the
+    // workspace need.
     tree.env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected");
     let tree = output_of(tree.current_dir(root()?))?;
     let names = tree.lines().map(|line| line.trim_end_matches(" (*)"));
     Ok(names.map(str::to_owned).collect())
 }
 
-/// Returns the size of the machine code and the constants in `files`, which are binaries or libraries.
+/// Returns the size of the machine code and the constants in `files`, which are binaries or
+/// libraries.
 fn code_bytes(files: &[impl AsRef<Path>]) -> anyhow::Result<u64> {
     let size = installed("size", "binutils").map_err(|missing| Skipped(missing.to_string()))?;
     let mut size = Command::new(size);

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 pub use xtask_launcher::{cargo, root};
 
-/// The command line of pytest, with which it leaves no files in the workspace.
+/// The command line of pytest, with options that keep it from leaving files in the workspace.
 pub const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
 
 /// Runs `command` in the root of the workspace, with its output on the terminal.
@@ -66,7 +66,8 @@ pub fn files(root: &Path, which: Files) -> anyhow::Result<Vec<String>> {
     Ok(files)
 }
 
-/// Lists the files below `root` in order, without those of builds, git and nodes.
+/// Lists the files below `root` in order, except for the directories of builds, of git and of
+/// nodes' data.
 pub fn walk(root: &Path) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
     walk_below(root, root, &mut found)?;

@@ -1,4 +1,5 @@
-//! Custom data in the local API, with the paths and headers that a node has for it.
+//! The local API's routes for custom data. They use the same paths and headers as a node's HTTP
+//! API.
 
 use axum::Json;
 use axum::body::Bytes;

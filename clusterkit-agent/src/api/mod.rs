@@ -1,4 +1,5 @@
-//! The local API: what the application asks of its agent. The manual's page "Hooks and the local API" describes it.
+//! The local API, through which the application sends requests to its agent. The manual's page "The
+//! agent's hooks and local API" describes it.
 
 mod data;
 pub(crate) mod operator;
@@ -32,7 +33,8 @@ use crate::partitions::{Agent, Partitions};
 use crate::peers;
 use crate::problem::Problem;
 
-/// The bounds of the time between two lines of `/v1/owned`. Within them, it is a quarter of the remaining lease.
+/// The minimum and maximum interval between two lines of `/v1/owned`. Within these bounds, the
+/// interval is a quarter of the remaining lease.
 const RENEWAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
 pub(crate) fn router(partitions: Arc<Partitions>, token: &str) -> Router {
@@ -202,8 +204,9 @@ async fn to_node(
 
 /// Streams the partitions that the application owns, and until when.
 ///
-/// The time counts from the arrival of the request. One that counted from the arrival of its line would be too late if
-/// the application was paused in between.
+/// `until_ms` is measured from the arrival of the request. If it were measured from the arrival of
+/// each line, the deadline would be too late whenever the application was paused before it read the
+/// line.
 async fn owned(State(agent): Agent) -> impl IntoResponse {
     let asked_at = clock::now().into_std();
     let changes = agent.changes.subscribe();

@@ -1,4 +1,5 @@
-//! What `clusterkit objects` and `clusterkit pause alarms` call on the cluster port. The node has checked their role.
+//! The routes that `clusterkit objects` and `clusterkit pause alarms` call on the cluster port. The
+//! node has already checked the caller's role.
 
 use std::sync::Arc;
 

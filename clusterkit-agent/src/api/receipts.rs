@@ -1,4 +1,5 @@
-//! What a repeated request learns from the local API: the first response, and what the first attempt has written.
+//! The local API's routes for retried requests, which return the first response and what the first
+//! attempt has written.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -18,7 +19,8 @@ pub(crate) const RESPONSE_KEY: HeaderName = HeaderName::from_static("x-clusterki
 /// Stands in for a key that is missing, or that no object can have.
 const NO_KEY: &str = "clusterkit:responses";
 
-/// Returns the value of [`RESPONSE_KEY`]. With the `key` of the request, the response needs no other partition.
+/// Returns the value of [`RESPONSE_KEY`]. It is the `key` of the request if possible, so that
+/// storing the response involves no other partition.
 pub(crate) fn response_key(key: Option<&[u8]>) -> HeaderValue {
     let key = key
         .and_then(|key| str::from_utf8(key).ok())

@@ -1,4 +1,5 @@
-//! Durable objects in the local API: their paths, headers and errors. `clusterkit-objects` has their rules.
+//! Durable objects in the local API: their paths, headers and errors. `clusterkit-objects` has
+//! their rules.
 
 use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
@@ -33,7 +34,8 @@ pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempote
 const ID_MAX_BYTES: usize = 255;
 const PAGE_MAX: usize = 1_000;
 
-/// The times of alarms, from 1973 to 5138. Outside them, a number is in seconds or microseconds.
+/// The range of valid alarm times, from the year 1973 to 5138. A number outside it was given in
+/// seconds or microseconds by mistake.
 const ALARM_MIN_MS: u64 = 100_000_000_000;
 const ALARM_MAX_MS: u64 = 100_000_000_000_000;
 
@@ -65,7 +67,8 @@ pub(super) async fn put(State(agent): Agent, head: Parts, body: Body) -> Result<
     write(&agent, &head, Some(read_value(&head, body).await?)).await
 }
 
-/// Refuses a part of a value, which must not be taken for the whole (RFC 9110, section 14.5).
+/// Rejects a partial PUT, whose body must not be mistaken for the whole value (RFC 9110, section
+/// 14.5).
 pub(super) fn check_whole(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(CONTENT_RANGE) {
         return Err(Problem::invalid(
@@ -251,7 +254,8 @@ pub(super) fn objects(agent: &Partitions) -> Result<&Objects, Problem> {
         .ok_or_else(|| Problem::invalid("the agent runs without --state"))
 }
 
-/// Reads `/v1/ROUTE/KEY` or `/v1/ROUTE/KEY/NAME`. It splits before it decodes, so that a key can have a slash.
+/// Parses the object id from `/v1/ROUTE/KEY` or `/v1/ROUTE/KEY/NAME`. The path is split before it
+/// is decoded, so that a key can contain a slash.
 pub(super) fn object_id(head: &Parts) -> Result<ObjectId, Problem> {
     let mut parts = head.uri.path().splitn(5, '/').skip(3);
     let [key, name] = ["the key", "the name"].map(|field| {
@@ -293,7 +297,8 @@ fn parse_id(field: &str, given: &str) -> Result<String, Problem> {
     Ok(id.to_owned())
 }
 
-/// Reads a condition as in RFC 9110, section 13.1. A tag that no object can have is valid, and matches nothing.
+/// Parses a precondition header as in RFC 9110, section 13.1. An ETag that no object can have is
+/// valid, and matches nothing.
 fn versions(head: &Parts, name: &HeaderName) -> Result<Option<VersionSet>, Problem> {
     let Some(given) = header(head, name) else {
         return Ok(None);
@@ -302,7 +307,8 @@ fn versions(head: &Parts, name: &HeaderName) -> Result<Option<VersionSet>, Probl
         return Ok(Some(VersionSet::Any));
     }
     let malformed = || invalid(name.as_str(), &given, "`*` or a list of ETags");
-    // An unset variable must not turn a conditional write into an unconditional one.
+    // An empty header, as from an unset shell variable, must not turn a conditional write into an
+    // unconditional one.
     if given.trim().is_empty() {
         return Err(malformed());
     }
@@ -324,7 +330,7 @@ fn versions(head: &Parts, name: &HeaderName) -> Result<Option<VersionSet>, Probl
             let (tag, rest) = tag.split_once(',').unwrap_or((tag, ""));
             (Some(parse_version(tag.trim()).ok_or_else(malformed)?), rest)
         };
-        // Only `If-Match` compares strongly.
+        // Only `If-Match` uses the strong comparison, in which a weak ETag matches nothing.
         listed.extend(version.filter(|_| weak.is_none() || name != IF_MATCH));
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the socket that listens at a loopback address, in the tables of Linux. A new process has a new one.
+//! Finds the socket that listens at a loopback address, in Linux's `/proc/net` tables. A restarted
+//! process has a new socket.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -9,7 +10,8 @@ const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// The state of a listening socket.
 const LISTEN: &str = "0A";
 
-/// About one line. Listeners come first, and the kernel walks all connections to fill a larger buffer.
+/// The size of the read buffer, about one line. Listeners come first in the table, and the kernel
+/// would walk all connections to fill a larger buffer.
 const READ_BYTES: usize = 128;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +20,8 @@ pub(super) struct Listener {
     pub(super) has_all_addresses: bool,
 }
 
-/// Returns a socket that listens at `address`: `preferred`, if that still does.
+/// Returns a socket that listens at `address`. If `preferred` still listens there, it is the one
+/// returned.
 pub(super) fn find(
     address: SocketAddr,
     preferred: Option<Listener>,

@@ -1,4 +1,5 @@
-//! [`Application`]: the process at `--upstream`, as a sequence of [`Run`]s. `health` moves from one to the next.
+//! [`Application`]: the process at `--upstream`, as a sequence of [`Run`]s. The module `health`
+//! switches from one run to the next.
 
 mod listener;
 mod pool;
@@ -20,10 +21,11 @@ use tokio_util::sync::CancellationToken;
 use crate::problem::Problem;
 pub(crate) use run::{FENCING_TOKEN, HOOK, PARTITION, Run};
 
-/// The path of the check if none is given. A 404 shows that the application is alive, too.
+/// The default path of the health check. Even a 404 shows that the application is alive.
 const PROBE_PATH: &str = "/clusterkit-health";
 
-/// Marks that check, so that a middleware can respond before the framework logs an error.
+/// The header that marks the default health check, so that a middleware can respond before the
+/// framework logs an error.
 const PROBE: &str = "x-clusterkit-probe";
 
 /// The delay between attempts to reach an application that is starting.
@@ -36,7 +38,7 @@ pub(crate) struct HealthCheck {
     /// A path that must respond with 2xx.
     pub(crate) path: Option<String>,
     pub(crate) timeout: Duration,
-    /// After so long a silence, the application is not expected to recover.
+    /// How long the application may be silent before it is no longer expected to recover.
     pub(crate) hung_after: Duration,
 }
 
@@ -44,7 +46,7 @@ pub(crate) struct Application {
     address: Authority,
     pub(crate) check: HealthCheck,
     pub(crate) hook_token: Option<HeaderValue>,
-    /// Notified again and again after a silence of [`HealthCheck::hung_after`].
+    /// Notified repeatedly once the application has been silent for [`HealthCheck::hung_after`].
     pub(crate) hung: Notify,
     /// The latest run that the cluster may rely on.
     run: watch::Sender<Option<Arc<Run>>>,
@@ -160,7 +162,7 @@ impl Application {
         let request = request.body(Body::empty());
         let response = run.send(request.map_err(Problem::invalid)?).await?;
         let (head, body) = response.into_parts();
-        // The connection is reused only after the body.
+        // The connection can be reused only after the body has been read.
         let _ = to_bytes(body, 1 << 20).await;
         Ok(head.status)
     }

@@ -1,7 +1,7 @@
 //! [`Pools`]: the HTTP/1.1 connections to a process, in one pool for each worker.
 //!
-//! A request drives its connection in its own task. hyper-util's client has a task for each connection, and the wake-ups
-//! between the two cost a proxy a good part of its time.
+//! A request drives its connection in its own task. hyper-util's client has a task for each
+//! connection, and the wake-ups between the two cost a proxy a good part of its time.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,14 +23,16 @@ use tokio::net::TcpStream;
 
 use crate::workers::{self, WORKERS_MAX, batch_writes};
 
-/// Below the keep-alive of common servers: a request on a connection that they close has an unknown outcome.
+/// How long an idle connection is kept. This is below the keep-alive timeout of common servers,
+/// because a request has an unknown outcome if the server closes its connection.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// By [`workers::current`].
+/// One pool for each worker, indexed by [`workers::current`].
 #[derive(Default)]
 pub(super) struct Pools([Arc<Pool>; WORKERS_MAX + 1]);
 
-/// The idle connections, oldest first, each with the time of its last use. One that is in use has a reference.
+/// The idle connections, oldest first, each with the time of its last use. A connection that is in
+/// use holds a reference to its pool.
 #[derive(Default)]
 struct Pool(Mutex<VecDeque<(Connection, Instant)>>);
 
@@ -45,13 +47,15 @@ pub(super) struct Checkout(Connection, Arc<Pool>);
 impl Pools {
     /// Returns an idle connection that is still open.
     pub(super) fn take(&self) -> Option<Checkout> {
-        // A server may serve one connection at a time, so requests that follow each other must need only one.
+        // A server may serve only one connection at a time, so sequential requests must reuse one
+        // connection. Hence the pools of other workers are searched too, if none of their
+        // connections is in use.
         let unused = self.0.iter().filter(|pool| Arc::strong_count(pool) == 1);
         let mut pools = once(&self.0[workers::current()]).chain(unused);
         pools.find_map(|pool| Some(Checkout(pool.take()?, Arc::clone(pool))))
     }
 
-    /// Makes `stream` a connection of this worker.
+    /// Turns `stream` into a connection of this worker's pool.
     pub(super) async fn open(&self, stream: TokioIo<TcpStream>) -> io::Result<Checkout> {
         let handshake = Builder::new().writev(false).handshake(stream).await;
         let (sender, driver) = handshake.map_err(io::Error::other)?;
@@ -104,13 +108,14 @@ impl Checkout {
         });
         let response = response.await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            // Its last step hands the socket to the upgrade.
+            // The driver's last step hands the socket over to the upgraded connection.
             if !connection.driver.is_terminated() {
                 connection.driver.await?;
             }
             return Ok(response.map(Body::new));
         }
-        // After an exception in a handler, uvicorn closes the connection without saying so. The next request would fail.
+        // After an exception in a handler, uvicorn closes the connection without saying so. The
+        // next request would fail.
         let pool = (response.status() != StatusCode::INTERNAL_SERVER_ERROR).then_some(pool);
         Ok(response.map(|body| {
             Body::new(ResponseBody {
@@ -130,7 +135,8 @@ impl Connection {
         context: &mut Context<'_>,
         mut output: impl FnMut(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        // Both ends are in this task. With its waker, each would wake it for work that is done right here.
+        // The driver and `output` both run in this task. If they had the task's waker, each would
+        // wake the task for work that is done right here.
         let quiet = &mut Context::from_waker(Waker::noop());
         if let ready @ Poll::Ready(_) = output(quiet) {
             return ready;
@@ -139,7 +145,7 @@ impl Connection {
         output(context)
     }
 
-    /// Reads and writes what it can. An error reaches the response or its body.
+    /// Reads and writes as much as possible. Errors are reported through the response or its body.
     fn drive(&mut self, context: &mut Context<'_>) {
         let _ = self.driver.poll_unpin(context);
     }

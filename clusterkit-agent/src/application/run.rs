@@ -1,7 +1,8 @@
 //! [`Run`]: one process of the application, and the connections to it.
 //!
-//! A process that has restarted has lost its memory, so it must get no request that was meant for its predecessor. A run
-//! therefore ends when its port refuses a connection, belongs to another socket, or responds with another [`INSTANCE`].
+//! A process that has restarted has lost its memory, so it must get no request that was meant for
+//! its predecessor. A run therefore ends when its port refuses a connection, belongs to another
+//! socket, or responds with another [`INSTANCE`].
 
 use std::fmt::Display;
 use std::io;
@@ -29,22 +30,25 @@ pub(crate) const PARTITION: HeaderName = HeaderName::from_static("x-clusterkit-p
 pub(crate) const FENCING_TOKEN: HeaderName = HeaderName::from_static("x-clusterkit-fencing-token");
 /// Marks a request of the agent itself.
 pub(crate) const HOOK: HeaderName = HeaderName::from_static("x-clusterkit-hook");
-/// Proves that to an application which others can reach too.
+/// Proves that a request comes from the agent, for an application that other callers can reach too.
 const HOOK_TOKEN: HeaderName = HeaderName::from_static("x-clusterkit-hook-token");
 /// An application may name its process in this header of its responses.
 const INSTANCE: HeaderName = HeaderName::from_static("x-clusterkit-instance");
 
-/// The most gRPC calls on one connection. Servers let calls wait beyond a limit of their own, which is 100 or more.
+/// The maximum number of gRPC calls on one connection. Servers queue the calls beyond their own
+/// limit, which is 100 or more.
 const CALLS_MAX: u32 = 64;
 
-/// How much a call may receive that its client has not read. The window of a connection has room for all its calls, so
-/// that paused readers delay no other call.
+/// The flow-control window of a call: how many bytes it may receive that its client has not read
+/// yet. The window of a connection has room for all its calls, so that a paused reader delays no
+/// other call.
 const CALL_WINDOW_BYTES: u32 = 1 << 20;
 
 pub(crate) struct Run {
     process: Process,
     http1: Pools,
-    /// Each has one connection, and a further reference for each of its calls.
+    /// The gRPC clients. Each has one connection, and every call in progress holds a reference to
+    /// its client.
     http2: Mutex<Vec<Arc<Client<Process, Body>>>>,
     instance: OnceLock<HeaderValue>,
     has_responded: AtomicBool,
@@ -57,7 +61,7 @@ pub(crate) struct Run {
 #[derive(Clone)]
 struct Process {
     address: Authority,
-    /// The listening socket, where the kernel shows it.
+    /// The process's listening socket, on systems whose kernel shows it.
     socket: Arc<OnceLock<Listener>>,
     ended: CancellationToken,
 }
@@ -109,7 +113,8 @@ impl Run {
         self.has_responded.swap(false, Ordering::Relaxed)
     }
 
-    /// Closes the connections that have been idle for too long, also those of a worker without requests.
+    /// Closes the connections that have been idle for too long, including those of workers that get
+    /// no requests.
     pub(crate) fn close_expired(&self) {
         self.http1.close_expired();
     }
@@ -139,7 +144,8 @@ impl Run {
             let response = connection.send(request).await;
             response.map_err(|error| self.interrupted(&error.into()))?
         };
-        // An instance that got this header with a response could relay it as its own.
+        // The header is removed, because an instance that received it in a response could relay it
+        // as its own.
         if let Some(instance) = response.headers_mut().remove(INSTANCE)
             && instance != self.instance.get_or_init(|| instance.clone())
         {
@@ -149,7 +155,7 @@ impl Run {
                  has several workers"
             )));
         }
-        // A write for each request would make the workers contend.
+        // Load before storing: a store for every request would make the workers contend.
         if !self.has_responded.load(Ordering::Relaxed) {
             self.has_responded.store(true, Ordering::Relaxed);
         }
@@ -175,7 +181,8 @@ impl Run {
         match client.request(request).await {
             Ok(response) => Ok(response.map(|body| {
                 Body::new(body.map_frame(move |mut frame| {
-                    // The call counts until its response is dropped.
+                    // The reference counts the call against its connection's limit until the
+                    // response is dropped.
                     let _ = &client;
                     if let Some(trailers) = frame.trailers_mut() {
                         rules::clean_foreign_fields(trailers);
@@ -203,7 +210,8 @@ impl Run {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .http2_only(true)
             .http2_initial_stream_window_size(CALL_WINDOW_BYTES)
-            // A receiver reopens a window only after it has consumed a good part of it.
+            // The window is doubled, because a receiver reopens a window only after it has consumed
+            // a good part of it.
             .http2_initial_connection_window_size(2 * CALLS_MAX * CALL_WINDOW_BYTES)
             .build(self.process.clone());
         Arc::clone(clients.push_mut(Arc::new(client)))
@@ -235,7 +243,8 @@ impl Process {
             }
         })?;
         stream.set_nodelay(true)?;
-        // After the connect: if the socket is still the same, it has accepted this connection.
+        // This check must follow the connect: if the listening socket is still the same one, then
+        // that socket has accepted this connection.
         let known = self.socket.get().copied();
         if let Some(socket) = listener::find(stream.peer_addr()?, known)?
             && socket != *self.socket.get_or_init(|| socket)

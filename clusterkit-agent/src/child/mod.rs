@@ -22,7 +22,8 @@ pub(crate) use os::{run_watchdog_if_asked, stop_signal};
 
 const LOCK_FILE: &str = "application.lock";
 
-/// How often, and how many times, an earlier application is looked for. Its watchdog may be about to kill it.
+/// The interval and the number of the checks for an earlier application that is still running. Its
+/// watchdog may be about to kill it.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(50);
 const ORPHAN_TRIES: usize = 40;
 
@@ -35,7 +36,8 @@ const NOT_FOUND: u8 = 127;
 
 pub(crate) struct Child(ProcessGroup);
 
-/// The context of an error that has its own exit code.
+/// The error context for an application that could not be started. Such an error has its own exit
+/// code.
 #[derive(Debug)]
 struct NotStarted(String);
 
@@ -52,7 +54,8 @@ impl std::fmt::Display for NotStarted {
 }
 
 impl Child {
-    /// Starts `command`, unless an earlier application of `directory` still runs, or something listens at `upstream`.
+    /// Starts `command`, unless an earlier application of `directory` still runs, or something
+    /// listens at `upstream`.
     pub(crate) async fn spawn(
         command: Command,
         directory: &dyn Directory,
@@ -91,7 +94,8 @@ impl Child {
     }
 }
 
-/// Waits until the application exits, if the agent has started it. Then kills what it has left behind.
+/// Waits until the application exits, and then kills the processes that it has left behind. Never
+/// returns if the agent has not started the application.
 pub(crate) async fn exit(child: &mut Option<Child>) -> io::Result<ExitStatus> {
     let Some(child) = child else {
         return std::future::pending().await;
@@ -113,7 +117,8 @@ pub(crate) fn exit_code_of(error: &anyhow::Error) -> ExitCode {
     }
 }
 
-/// Returns the locked file of `directory`, once no earlier application holds it and `upstream` is free.
+/// Locks the lock file in `directory` and returns it, once no earlier application holds the lock
+/// and nothing listens at `upstream`.
 async fn lock_alone(directory: &dyn Directory, upstream: &str) -> anyhow::Result<File> {
     let path = directory.path().join(LOCK_FILE);
     let open = || {

@@ -1,8 +1,8 @@
 //! The application's processes, and signals, on Unix. `windows.rs` has the same items.
 //!
-//! The application runs in the process group of a watchdog: a second process of this binary, which kills the group when its
-//! pipe from the agent closes. If the watchdog was killed too, the application's standard input still holds a lock, by
-//! which the next agent finds the orphan.
+//! The application runs in the process group of a watchdog: a second process of this binary, which
+//! kills the group when its pipe from the agent closes. If the watchdog was killed too, the
+//! application's standard input still holds a lock, by which the next agent finds the orphan.
 
 use std::fs::File;
 use std::io;
@@ -23,10 +23,12 @@ use super::NotStarted;
 /// The only argument of a watchdog.
 const WATCHDOG: &str = "--watchdog";
 
-/// Read once: after an upgrade has replaced the file, Linux reports the path as deleted.
+/// The path of the agent's binary. It is read only once, because Linux reports the path as deleted
+/// after an upgrade has replaced the file.
 static THIS_BINARY: LazyLock<io::Result<PathBuf>> = LazyLock::new(std::env::current_exe);
 
-/// The application gets these at once, but SIGTERM only after the handover.
+/// The signals that are forwarded to the application immediately. SIGTERM is sent only after the
+/// handover.
 const FORWARDED: [Signal; 5] = [
     Signal::SIGHUP,
     Signal::SIGQUIT,
@@ -40,7 +42,7 @@ const SIGNALLED: i32 = 128;
 
 pub(super) struct ProcessGroup {
     leader: Child,
-    /// Never reaped, so the id of its group is not reused.
+    /// The watchdog is never reaped, so that the id of its process group is not reused.
     _watchdog: Child,
     id: Pid,
     /// The file whose lock the application holds.
@@ -119,8 +121,8 @@ impl ProcessGroup {
         let _ = killpg(self.id, Signal::SIGKILL);
     }
 
-    /// Returns the exit code for `status`. A process that `was_terminated`, and has died of that, has done what it was
-    /// asked for.
+    /// Returns the exit code for `status`. It is 0 if the process `was_terminated` by the agent and
+    /// has died of that SIGTERM.
     pub(super) fn exit_code(status: ExitStatus, was_terminated: bool) -> i32 {
         match status.signal() {
             Some(signal) if was_terminated && signal == Signal::SIGTERM as i32 => 0,
@@ -130,10 +132,11 @@ impl ProcessGroup {
     }
 }
 
-/// Never returns if this process is a watchdog.
+/// Runs the watchdog and never returns, if this process was started as a watchdog.
 pub(crate) fn run_watchdog_if_asked() {
     if std::env::args_os().skip(1).eq([WATCHDOG]) {
-        // The group gets SIGTERM, too.
+        // Block all signals, because the SIGTERM that is sent to the process group reaches the
+        // watchdog too.
         let _ = SigSet::all().thread_block();
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         let _ = killpg(getpid(), Signal::SIGKILL);

@@ -15,7 +15,8 @@ use tokio::signal::windows::{ctrl_break, ctrl_c};
 
 use super::NotStarted;
 
-/// Keeps Ctrl-C from the application, which must serve until the handover is over.
+/// Shields the application from Ctrl-C, because it must keep serving until the handover is
+/// complete.
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
 
 /// The exit code of a process that does not handle Ctrl-Break.
@@ -57,7 +58,8 @@ impl ProcessGroup {
         matches!(self.job.try_wait(), Ok(None))
     }
 
-    /// Without a console, Ctrl-Break cannot be sent, and the processes are killed.
+    /// Sends Ctrl-Break. Without a console that is impossible, and the processes are killed
+    /// instead.
     pub(super) fn terminate(&mut self) {
         if Interruptible::terminate(self).is_err() {
             self.kill();
@@ -68,8 +70,8 @@ impl ProcessGroup {
         let _ = self.job.start_kill();
     }
 
-    /// Returns the exit code for `status`. A process that `was_terminated`, and has died of that, has done what it was
-    /// asked for.
+    /// Returns the exit code for `status`. It is 0 if the process `was_terminated` by the agent and
+    /// has died of that Ctrl-Break.
     pub(super) fn exit_code(status: ExitStatus, was_terminated: bool) -> i32 {
         match status.code() {
             Some(STATUS_CONTROL_C_EXIT) if was_terminated => 0,

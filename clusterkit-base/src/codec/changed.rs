@@ -1,7 +1,9 @@
-//! Finds a value of a record that a type changes when it is decoded. `ignored` finds the fields that it drops.
+//! Finds a value in a record that is changed by decoding the record into a type. The module
+//! `ignored` finds the fields that decoding drops.
 //!
-//! An application may convert values on purpose, with an alias for example. So only two changes count, both of which lose
-//! information: a number is rounded, or a name gets the same meaning as nonsense, as with `#[serde(other)]`.
+//! An application may convert values on purpose, with an alias for example. So only two changes are
+//! reported, both of which lose information: a number is rounded, or a name decodes to the same
+//! value as a nonsense name does, as with `#[serde(other)]`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::ignored::{NONSENSE, PROBES_MAX};
 use super::reader::{DEPTH_MAX, Reader, Token};
 
-/// A text that is the name of no variant.
+/// An encoded string that is not the name of any variant.
 const NONSENSE_NAME: &[u8] = b"\xa3\x01?\x02";
 
 /// An `f32` represents all integers up to this one.
@@ -19,7 +21,8 @@ const EXACT_MAX: u64 = 1 << f32::MANTISSA_DIGITS;
 
 /// A value, or a key of a map.
 struct Item<'a> {
-    /// A hash of the keys that lead to it. Positions in lists do not count, because a `HashSet` changes them.
+    /// A hash of the keys that lead to the item. Positions in lists are left out, because a
+    /// `HashSet` changes them.
     path: u64,
     token: Token<'a>,
     bytes: Range<usize>,
@@ -27,7 +30,8 @@ struct Item<'a> {
     entry_end: Option<usize>,
 }
 
-/// Describes a changed value of `record`. `recode` decodes a record and encodes it again, and `again` is its result for `record`.
+/// Describes a value of `record` that decoding changes, if there is one. `recode` decodes a record
+/// and encodes it again, and `again` is its result for `record`.
 pub fn changed_value(
     record: &[u8],
     again: &[u8],
@@ -100,7 +104,8 @@ pub fn changed_value(
     found
 }
 
-/// Describes how the number `token` was rounded. `is_kept` tells whether a float is in its place afterwards.
+/// Describes how the number `token` was rounded. `is_kept` tells whether the re-encoded record has
+/// a given float at the same path.
 #[allow(
     clippy::cast_possible_truncation,
     clippy::cast_precision_loss,
@@ -133,7 +138,8 @@ fn hash_float(number: f64, path: u64) -> u64 {
 pub struct Fingerprint {
     /// Covers every value, and the keys that lead to it.
     pub values: u64,
-    /// Covers only the number of fields in each struct. The map with one entry that encodes a variant does not count.
+    /// Covers only the number of fields in each struct. The map with one entry that encodes a
+    /// variant does not count.
     pub shape: u64,
 }
 
@@ -175,7 +181,7 @@ impl<'a> Walk<'a, '_> {
         self.record.len() - self.reader.rest.len()
     }
 
-    /// Reads the next item, and visits those in it.
+    /// Reads the next item, and visits the items nested in it.
     fn item(&mut self, path: u64, depth: usize) -> Option<Item<'a>> {
         let start = self.offset();
         let token = self.reader.token().ok().filter(|_| depth < DEPTH_MAX)?;

@@ -1,8 +1,9 @@
 //! Finds a field of a record that a type ignores when it is decoded.
 //!
-//! A wrapper around the deserializer would miss the fields of tagged enums and flattened structs, which serde buffers.
-//! So the value is encoded again. A field that is missing then may still have been read, under an alias for example: it
-//! was ignored only if the record also decodes with nonsense in its place.
+//! A wrapper around the deserializer would miss the fields of tagged enums and flattened structs,
+//! which serde buffers. So the decoded value is encoded again. A field that is missing from the
+//! result may still have been read, under an alias for example. It was ignored only if the record
+//! also decodes when the field's value is replaced with nonsense.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,18 +13,20 @@ use super::reader::{DEPTH_MAX, Reader, Token};
 /// A value that no ordinary type accepts: a map whose key is a list.
 pub(super) const NONSENSE: &[u8] = b"\x81\x91\xc0\xc0";
 
-/// How many fields are tried. Each costs one decoding of the record.
+/// The maximum number of fields that are probed. Each probe decodes the record once.
 pub(super) const PROBES_MAX: usize = 64;
 
 struct Field<'a> {
     name: &'a str,
-    /// Its depth, its index and the length of its map. They mostly tell structs with equal names of fields apart.
+    /// The field's depth, its index in its map, and the length of that map. These usually
+    /// distinguish structs that have fields of the same name.
     place: [usize; 3],
     value: Range<usize>,
 }
 
-/// Returns an ignored field of `record`, unless it is or lies in one of the `removed` fields. `again` is the value of `record`
-/// encoded again, and `decodes` tells whether the type accepts a record.
+/// Returns a field of `record` that decoding ignores, except for the `removed` fields and the
+/// fields nested in them. `again` is `record` decoded and encoded again, and `decodes` tells
+/// whether the type accepts a record.
 pub fn ignored_field<'a>(
     record: &'a [u8],
     again: &[u8],
@@ -57,7 +60,8 @@ pub fn ignored_field<'a>(
             && !is_exempt(value.start)
             && tried.len() < PROBES_MAX
             && tried.insert((name, place));
-        // A field is visited after those in it, so the outermost one is named.
+        // A field is visited after the fields nested in it, so the outermost ignored field is the
+        // one reported.
         if is_suspect && decodes(&[&record[..value.start], NONSENSE, &record[value.end..]].concat())
         {
             found = Some(name);
@@ -66,7 +70,8 @@ pub fn ignored_field<'a>(
     found
 }
 
-/// Returns whether `record` and `again`, its value encoded again, have other fields or widths. Another type has then written it.
+/// Returns whether `record` and `again`, its re-encoded value, differ in their fields or in the
+/// widths of their values. If so, a different type has written `record`.
 #[must_use]
 pub fn has_other_fields(record: &[u8], again: &[u8]) -> bool {
     record != again
@@ -75,7 +80,7 @@ pub fn has_other_fields(record: &[u8], again: &[u8]) -> bool {
                 .is_some_and(|missing| missing.values().any(|count| *count != 0)))
 }
 
-/// Returns how much more often `record` has each field than `again`.
+/// Returns, for each field name, how many more times it occurs in `record` than in `again`.
 fn count_missing<'a>(record: &'a [u8], again: &'a [u8]) -> Option<BTreeMap<&'a str, isize>> {
     let mut missing = BTreeMap::new();
     for (bytes, step) in [(record, 1), (again, -1)] {

@@ -1,8 +1,9 @@
 //! Encodes and decodes *records*: a version byte, followed by MessagePack with field names.
 //!
-//! A new field needs `#[serde(default)]`: older builds then skip it, and this build uses the default when it reads older
-//! bytes. [`encode`] and [`decode`] are for the types of this library, and [`value`] is for those of an application. The
-//! manual's page "Storage and wire formats" has the rules. `clusterkit-raft` adds the frames of Raft.
+//! A new field needs `#[serde(default)]`: older builds then skip it, and this build uses the
+//! default when it reads older bytes. [`encode`] and [`decode`] are for the types of this library,
+//! and [`value`] is for an application's types. The manual's page "Storage and wire formats" has
+//! the rules. `clusterkit-raft` adds the encoding of Raft frames.
 
 mod changed;
 mod ignored;
@@ -89,7 +90,8 @@ pub fn encode<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Ve
     Ok(bytes)
 }
 
-/// Decodes a record that [`encode`] wrote, in this build or in another one. The record must fill all of `bytes`.
+/// Decodes a record that [`encode`] wrote, in this build or in another one. The record must fill
+/// all of `bytes`.
 ///
 /// # Errors
 /// [`CodecError`] if `bytes` is not a valid record. Never panics, for any input.
@@ -106,13 +108,14 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
     if let Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) = bool::deserialize(&mut decoder) {
         return Ok(value);
     }
-    // This one counts them. With `T` in place of `IgnoredAny`, binaries would have the code to decode each type twice.
+    // This decoder counts the trailing bytes. It decodes `IgnoredAny` instead of `T`, or binaries
+    // would contain the decoding code of each type twice.
     let IgnoredAny = rmp_serde::from_read(&mut rest).map_err(malformed)?;
     whole(what, rest.len(), value)
 }
 
-/// [`decode`] for the types of this library, with a fraction of the code for each. It is stricter: a value must have
-/// the kind that its type writes.
+/// A variant of [`decode`] for the types of this library, which compiles to far less code for each
+/// type. It is stricter: a value must be of the MessagePack kind that its type writes.
 pub fn decode_own<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
     read_strictly(what, bytes, RECORD)
 }
@@ -143,7 +146,7 @@ pub fn body<'a>(what: &'static str, bytes: &'a [u8], known: u8) -> Result<&'a [u
     }
 }
 
-/// Returns `value`, unless `extra` bytes have followed it.
+/// Returns `value`, or fails if `extra`, the number of bytes that followed it, is not zero.
 ///
 /// # Errors
 /// [`CodecError::Trailing`].
@@ -154,13 +157,14 @@ pub fn whole<T>(what: &'static str, extra: usize, value: T) -> Result<T, CodecEr
     }
 }
 
-/// [`encode`] for the cluster state. Each crate that calls the generic function gets a copy of its code, which is large.
+/// [`encode`] for the cluster state. It is not generic, because each crate that called the generic
+/// function would get its own copy of the large generated code.
 #[inline(never)]
 pub fn encode_state(what: &'static str, state: &ClusterState) -> Result<Vec<u8>, CodecError> {
     encode(what, state)
 }
 
-/// [`decode`] for the cluster state, for the reason of [`encode_state`].
+/// [`decode`] for the cluster state. It is not generic, for the same reason as [`encode_state`].
 #[inline(never)]
 pub fn decode_state(what: &'static str, bytes: &[u8]) -> Result<ClusterState, CodecError> {
     decode_own(what, bytes)

@@ -1,7 +1,8 @@
-//! [`Reader`]: a MessagePack deserializer that expects what a type asks for.
+//! [`Reader`]: a MessagePack deserializer that accepts only the kind of value that a type asks for.
 //!
-//! `rmp_serde` offers every kind of value to every type, so each type compiles the whole parser and all methods of its
-//! visitor. Here the parser, [`Reader::token`], is compiled once. `check_own_golden` compares the two.
+//! `rmp_serde` offers every kind of value to every type, so each type compiles the whole parser and
+//! all methods of its visitor. Here the parser, [`Reader::token`], is compiled once.
+//! `check_own_golden` compares the two deserializers.
 
 use serde::de::value::Error;
 use serde::de::{
@@ -9,7 +10,7 @@ use serde::de::{
     Visitor,
 };
 
-/// The deepest nesting of lists and maps, which protects the stack.
+/// The maximum nesting depth of lists and maps. The limit prevents a stack overflow.
 pub(super) const DEPTH_MAX: usize = 128;
 
 pub(super) const NIL: u8 = 0xc0;
@@ -62,7 +63,7 @@ impl<'de> Reader<'de> {
         self.take(N)?.try_into().map_err(Error::custom)
     }
 
-    /// Reads a number of `2^power` bytes.
+    /// Reads a big-endian number that is `2^power` bytes long.
     fn number(&mut self, power: u8) -> Result<u64> {
         let bytes = self.take(1 << power)?.iter();
         Ok(bytes.fold(0, |number, byte| number << 8 | u64::from(*byte)))
@@ -125,7 +126,7 @@ impl<'de> Reader<'de> {
         Ok(self)
     }
 
-    /// Lets `visit` read the next `length` items, all of them.
+    /// Calls `visit` to read the next `length` items, and fails unless it reads all of them.
     fn within<T>(
         &mut self,
         length: usize,

@@ -1,7 +1,9 @@
-//! The records of an application's types: its operations, answers and states, and the inputs of its calls.
+//! The records of an application's types: its operations, answers and states, and the inputs of its
+//! calls.
 //!
-//! MessagePack has one nil, so it cannot tell `Some(None)` or `Some(())` from `None`. A record with such a value has its own
-//! version byte and a mark before that value. Every other record is the one that [`super::encode`] writes.
+//! MessagePack has only one nil, so it cannot tell `Some(None)` or `Some(())` from `None`. A record
+//! with such a value has a different version byte, and a marker byte before that value. Every other
+//! record is identical to what [`super::encode`] writes.
 
 use std::cell::Cell;
 
@@ -17,11 +19,11 @@ use super::{CodecError, RECORD, RECORD_BYTES, read_strictly};
 /// The version byte in front of a record with a marked `Some`.
 pub const MARKED: u8 = 5;
 
-/// A hash that equal values have, whatever the order of their maps and sets is.
+/// A hash that is the same for equal values, regardless of the order in their maps and sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Digest {
-    /// It also ignores the fields of a struct that are `None`, zero, false or empty.
+    /// The hash. It also ignores the fields of a struct that are `None`, zero, false or empty.
     pub hash: u128,
     /// About how many bytes were hashed.
     pub bytes: usize,
@@ -98,7 +100,8 @@ pub fn non_finite<T: Serialize + ?Sized>(value: &T) -> Option<f64> {
     write("value", value, Vec::new(), false).ok()?.non_finite
 }
 
-/// Returns the names of the variants of `T`, or none unless it is an enum in serde's default representation.
+/// Returns the names of the variants of `T`. The list is empty unless `T` is an enum in serde's
+/// default representation.
 #[must_use]
 pub fn variants<T: DeserializeOwned>() -> &'static [&'static str] {
     let found = Cell::default();

@@ -1,7 +1,9 @@
-//! [`Writer`]: the MessagePack serializer for the values of an application. `reader` is the other half.
+//! [`Writer`]: the MessagePack serializer for the values of an application. `reader` is the other
+//! half.
 //!
-//! It writes the bytes of `rmp_serde`, except that it marks a `Some` whose content would read as `None`. For a digest, it
-//! replaces each map, set and struct by the sum of the hashes of its items, so that their order does not matter.
+//! It writes the same bytes as `rmp_serde`, except that it marks a `Some` whose content would read
+//! as `None`. For a digest, it replaces each map, set and struct by the sum of the hashes of its
+//! items, so that their order does not matter.
 
 use std::any::type_name;
 
@@ -14,7 +16,8 @@ use super::reader::{NIL, SOME};
 
 const EMPTY_MAP: u8 = 0x80;
 
-/// Precedes a sum of hashes. MessagePack has it before an extension of 16 bytes, which this serializer never writes.
+/// The byte that precedes a sum of hashes. In MessagePack it marks an extension of 16 bytes, which
+/// this serializer never writes.
 const SUM: u8 = 0xd8;
 
 type Result<T = ()> = std::result::Result<T, Error>;
@@ -22,7 +25,7 @@ type Result<T = ()> = std::result::Result<T, Error>;
 pub(super) struct Writer {
     out: ByteBuf,
     is_digest: bool,
-    /// The bytes that sums have replaced.
+    /// The number of bytes that were replaced by sums of hashes.
     pub(super) hashed_bytes: usize,
     /// Whether it has written [`SOME`].
     pub(super) has_marks: bool,
@@ -59,8 +62,10 @@ fn is_default(bytes: &[u8]) -> bool {
     )
 }
 
-/// Returns whether equal collections of the type with this name have their items in the same order. serde gives a set to a
-/// serializer as it gives a list, so only the name tells them apart. A list of references is a view of another collection.
+/// Returns whether the type with this name is an ordered list, whose equal values have their items
+/// in the same order. serde passes sets and lists to a serializer in the same way, so only the type
+/// name tells them apart. A list of references does not count, because it is a view of another
+/// collection.
 fn is_list(name: &str) -> bool {
     let name = name.trim_start_matches('&');
     let (container, items) = name.split_once(['<', '[']).unwrap_or((name, ""));
@@ -120,7 +125,8 @@ impl Writer {
         Ok(self)
     }
 
-    /// Marks the content of a `Some`, which begins at `start`, if that is needed to tell it from `None`.
+    /// Marks the content of a `Some`, which begins at `start`, if that is needed to tell it from
+    /// `None`.
     fn mark_some(&mut self, start: usize) {
         let content = &self.out.as_slice()[start..];
         if matches!(content.first(), Some(&(NIL | SOME))) || (self.is_digest && is_default(content))
@@ -156,7 +162,8 @@ impl Items<'_> {
             return;
         }
         let bytes = self.writer.out.as_mut_vec();
-        // So a build with a new field has the same digest, until that field gets a value.
+        // Fields with a default value are left out, so that a build with a new field computes the
+        // same digest until that field gets a value.
         if self.collection != Collection::Struct || !is_default(&bytes[value_at..]) {
             self.sum = self.sum.wrapping_add(xxh3_128(&bytes[self.start..]));
         }
@@ -193,7 +200,7 @@ impl Items<'_> {
     }
 }
 
-/// Defines methods of `Serializer` that convert their number for another method.
+/// Defines methods of `Serializer` that widen their number and pass it to another method.
 macro_rules! widen {
     ($wide:ident: $($method:ident($narrow:ty)),+) => {$(
         fn $method(self, number: $narrow) -> Result {
@@ -303,7 +310,8 @@ impl<'a> Serializer for &'a mut Writer {
         value.serialize(self.variant(variant)?)
     }
 
-    /// Only the collections of the standard library are known to be lists, and they call [`Self::collect_seq`].
+    /// Treats the sequence as a set. Only the collections of the standard library are known to be
+    /// lists, and they call [`Self::collect_seq`] instead.
     fn serialize_seq(self, count: Option<usize>) -> Result<Items<'a>> {
         self.begin(Collection::Set, count)
     }

@@ -1,7 +1,8 @@
-//! [`Claim`]: only one process at a time changes a data file, even if the lock files of its directory were deleted.
+//! [`Claim`]: only one process at a time changes a data file, even if the lock files of its
+//! directory were deleted.
 //!
-//! A claim is an exclusive `flock` on the file itself. That lock belongs to one handle, but a process may have several,
-//! so it keeps a table of its locks.
+//! A claim is an exclusive `flock` on the file itself. That lock belongs to one handle, but a
+//! process may have several handles for one file, so the process keeps a table of its locks.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,7 +14,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The device and the inode of a file.
 type FileId = (u64, u64);
 
-/// The files that this process has locked: the handle that holds the lock, and the number of claims.
+/// The files that this process has locked: the handle that holds the lock, and the number of
+/// claims.
 static LOCKED: Mutex<BTreeMap<FileId, (File, usize)>> = Mutex::new(BTreeMap::new());
 
 /// The right of this process to change a file. The lock is released with the last claim.
@@ -29,7 +31,8 @@ impl Claim {
             Entry::Occupied(held) => held.into_mut().1 += 1,
             Entry::Vacant(free) => {
                 let holder = file.try_clone()?;
-                // Any other error comes from a file system without locks. Only lock files insist on them.
+                // Any other error means that the file system has no locks. That is tolerated here:
+                // only lock files require locks.
                 if let Err(TryLockError::WouldBlock) = holder.try_lock() {
                     let reason = "the file is in use by another process";
                     return Err(io::Error::new(io::ErrorKind::ResourceBusy, reason));
@@ -52,7 +55,8 @@ impl Drop for Claim {
             let (holder, _) = held.remove();
             // Closing is not enough: a child process has a copy of the handle until its `exec`.
             let _ = holder.unlock();
-            // Closing a deleted file frees its blocks, which may take long.
+            // Release the table before the handle is closed: closing a deleted file frees its
+            // blocks, which may take long.
             drop(locked);
         }
     }

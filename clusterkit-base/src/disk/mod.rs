@@ -1,9 +1,9 @@
 //! The files of a node: all access to its disk uses [`Directory`] and [`DiskFile`].
 //!
-//! Each directory belongs to one node. [`OsDirectory`] uses the file system of the operating system. A
-//! simulator has its own implementation, which loses writes, tears them, fails and is slow. The methods
-//! block and read or write bytes. The content of the files is defined by their users, such as
-//! [`crate::storage`].
+//! Each directory belongs to one node. [`OsDirectory`] uses the file system of the operating
+//! system. A simulator has its own implementation, which loses writes, tears them, fails and is
+//! slow. The methods block and read or write bytes. The content of the files is defined by their
+//! users, such as [`crate::storage`].
 //!
 //! ```
 //! # fn main() -> std::io::Result<()> {
@@ -21,21 +21,23 @@
 //!
 //! # Durability
 //!
-//! A change is *durable* if it survives a crash of the process, a crash of the system and a loss of power.
+//! A change is *durable* if it survives a crash of the process, a crash of the system and a loss of
+//! power.
 //!
-//! - **Content.** Reads see the changes of [`DiskFile::write`] and [`DiskFile::set_len`] at once. The changes
-//!   are durable after [`DiskFile::sync`] returned `Ok` on any handle of that file. Before that, a crash may
-//!   keep any part of them: all writes, none, or some of them in any order, and only some sectors of a write.
-//! - **Names.** Changes by [`Directory::create`], [`Directory::rename`] and [`Directory::remove`] are visible
-//!   at once. They are durable after [`Directory::sync`] returned `Ok`. Before that, a crash may undo a
-//!   change, and then it also undoes the later ones. A rename is never half done.
-//! - **Both are needed.** A synced file is lost if its name was not synced. A synced name may belong to an
-//!   empty file if the content was not synced.
-//! - **Failed syncs.** After `sync` failed, the earlier changes may never become durable, even if a later
-//!   `sync` succeeds. Do not retry; stop using the file. Until the machine restarts, the system may still
-//!   return the lost writes to any process that reads the file.
-//! - **Crash of the process only.** All writes are kept, synced or not. So a process that opens a file again
-//!   can read writes that are not durable yet.
+//! - **Content.** Reads see the changes of [`DiskFile::write`] and [`DiskFile::set_len`] at once.
+//!   The changes are durable after [`DiskFile::sync`] returned `Ok` on any handle of that file.
+//!   Before that, a crash may keep any part of them: all writes, none, or some of them in any
+//!   order, and only some sectors of a write.
+//! - **Names.** Changes by [`Directory::create`], [`Directory::rename`] and [`Directory::remove`]
+//!   are visible at once. They are durable after [`Directory::sync`] returned `Ok`. Before that, a
+//!   crash may undo a change, and then it also undoes the later ones. A rename is never half done.
+//! - **Both are needed.** A synced file is lost if its name was not synced. A synced name may
+//!   belong to an empty file if the content was not synced.
+//! - **Failed syncs.** After `sync` failed, the earlier changes may never become durable, even if a
+//!   later `sync` succeeds. Do not retry; stop using the file. Until the machine restarts, the
+//!   system may still return the lost writes to any process that reads the file.
+//! - **Crash of the process only.** All writes are kept, synced or not. So a process that opens a
+//!   file again can read writes that are not durable yet.
 
 #[cfg(unix)]
 mod claim;
@@ -72,8 +74,8 @@ pub trait Directory: Debug + Send + Sync + 'static {
     /// Creates the directory and its missing parents. They are durable when this returns.
     fn make(&self) -> io::Result<()>;
 
-    /// Takes the lock `name` until the result is dropped or the process ends. Returns `None` if the lock
-    /// is already taken, by this process or by another one.
+    /// Takes the lock `name` until the result is dropped or the process ends. Returns `None` if the
+    /// lock is already taken, by this process or by another one.
     fn lock(&self, name: &str) -> io::Result<Option<Box<dyn DirectoryLock>>>;
 
     /// Opens the file `name` for reading and writing. Returns `None` if it does not exist.
@@ -102,8 +104,8 @@ pub trait Directory: Debug + Send + Sync + 'static {
         Ok(Some(content))
     }
 
-    /// Replaces the file `name` with `content`, durably. After a crash the file has either the old content or
-    /// the new one, never a mix. For each name, only one call may run at a time.
+    /// Replaces the file `name` with `content`, durably. After a crash the file has either the old
+    /// content or the new one, never a mix. For each name, only one call may run at a time.
     fn publish(&self, name: &str, content: &[u8]) -> io::Result<()> {
         let new = format!("{name}{NEW_SUFFIX}");
         let file = self.create(&new)?;
@@ -114,22 +116,25 @@ pub trait Directory: Debug + Send + Sync + 'static {
         self.sync()
     }
 
-    /// Returns how many more bytes this process can write to the disk of the directory. The default is `None`: unknown.
+    /// Returns how many more bytes this process can write to the disk of the directory. The default
+    /// is `None`: unknown.
     fn available_space(&self) -> io::Result<Option<u64>> {
         Ok(None)
     }
 
-    /// Makes the file `name` take up `bytes` of the disk, so that removing it frees them. After an error, the file does
-    /// not exist. Its content has no meaning and need not be durable. The default does nothing.
+    /// Makes the file `name` take up `bytes` of the disk, so that removing it frees them. After an
+    /// error, the file does not exist. Its content has no meaning and need not be durable. The
+    /// default does nothing.
     fn reserve(&self, name: &str, bytes: usize) -> io::Result<()> {
         let _ = (name, bytes);
         Ok(())
     }
 
-    /// Returns the time that the caller must still wait for the operations of its task since the last call.
+    /// Returns how long the caller must still wait for the disk operations that its task has made
+    /// since the last call.
     ///
-    /// Only a simulated disk returns more than zero. It must not block the thread, so its callers wait for
-    /// this time before they report an operation as done.
+    /// Only a simulated disk returns more than zero. Such a disk must not block the thread, so its
+    /// callers wait for this time before they report an operation as done.
     fn pending_latency(&self) -> Duration {
         Duration::ZERO
     }
@@ -137,12 +142,12 @@ pub trait Directory: Debug + Send + Sync + 'static {
 
 /// One file of a [`Directory`].
 ///
-/// Methods block. Calls may overlap if their ranges do not. The [module](self) page explains when changes
-/// are durable.
+/// Methods block. Calls may overlap if their ranges do not. The [module](self) page explains when
+/// changes are durable.
 ///
 /// # Errors
-/// Every method returns the error of the system; a full disk is [`io::ErrorKind::StorageFull`]. After
-/// a failed write the content of its range is unknown.
+/// Every method returns the error of the system; a full disk is [`io::ErrorKind::StorageFull`].
+/// After a failed write the content of its range is unknown.
 #[allow(
     clippy::len_without_is_empty,
     reason = "no caller needs `is_empty` for a file"
@@ -154,11 +159,12 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Truncates the file to `length`, or extends it with zeros.
     fn set_len(&self, length: u64) -> io::Result<()>;
 
-    /// Fills `out` with the bytes at `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the file is too
-    /// short.
+    /// Fills `out` with the bytes at `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the
+    /// file is too short.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
-    /// Writes all of `data` at `offset`. If the file is shorter than `offset`, the gap is filled with zeros.
+    /// Writes all of `data` at `offset`. If the file is shorter than `offset`, the gap is filled
+    /// with zeros.
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 
     /// Makes the content and the length of the file durable, but not its name.
@@ -167,9 +173,11 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
 
 /// A lock in a [`Directory`]. Dropping it releases the lock.
 pub trait DirectoryLock: Debug + Send + Sync + 'static {
-    /// Returns the identity of the lock. Whoever acquires a lock with the same identity takes that as proof that this
-    /// holder has ended, and ends its lease. With the default, `None`, the cluster waits until the lease has expired.
-    /// The identity of a real file requires an exclusive `flock` on it, because that is what `clusterkit run` tests.
+    /// Returns the identity of the lock. A process that acquires a lock with the same identity
+    /// takes that as proof that this holder has exited, and ends the holder's lease. With the
+    /// default, `None`, the cluster waits until the lease has expired. Return the identity of a
+    /// real file only if the lock is an exclusive `flock` on it, because that is what
+    /// `clusterkit run` tests.
     fn id(&self) -> Option<LockId> {
         None
     }

@@ -1,4 +1,5 @@
-//! The [`Directory`] in the file system of the operating system. Its module explains when changes are durable.
+//! The [`Directory`] in the file system of the operating system. The parent module explains when
+//! changes are durable.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 #[cfg(unix)]
@@ -19,11 +20,11 @@ use super::{Directory, DirectoryLock, DiskFile};
 
 /// A directory of the operating system.
 ///
-/// On Unix, a handle that has changed or synced its file keeps other processes from changing, syncing or removing it,
-/// until it is dropped. They get [`io::ErrorKind::ResourceBusy`].
+/// On Unix, a handle that has changed or synced its file keeps other processes from changing,
+/// syncing or removing it, until it is dropped. They get [`io::ErrorKind::ResourceBusy`].
 ///
-/// While it holds a lock, it changes nothing in another directory that has taken its path, such as a restored copy. It behaves
-/// as if the directory were deleted.
+/// While it holds a lock, it detects that another directory, such as a restored copy, has taken its
+/// path. It then changes nothing there, and behaves as if the directory had been deleted.
 ///
 /// On Windows, replacing or removing a file may close its handles. Their methods then fail.
 #[derive(Clone, Debug)]
@@ -40,7 +41,8 @@ struct Held {
     lock: (PathBuf, Option<(u64, u64)>),
 }
 
-/// Returns the device and the inode of `path`. On other systems, a directory with open files cannot be replaced.
+/// Returns the device and the inode of `path` on Unix. Other systems need no identity, because a
+/// directory with open files cannot be replaced there.
 fn identity(path: &Path) -> Option<(u64, u64)> {
     let metadata = fs::metadata(path).ok().filter(|_| cfg!(unix));
     #[cfg(unix)]
@@ -59,7 +61,8 @@ impl OsDirectory {
         }
     }
 
-    /// Remembers the directory in which the lock `name` was taken, unless an earlier lock is still held.
+    /// Remembers the directory in which the lock `name` was taken, unless an earlier lock is still
+    /// held.
     fn hold(&self, name: &str) -> Arc<Held> {
         let mut known = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         known.upgrade().unwrap_or_else(|| {
@@ -73,7 +76,8 @@ impl OsDirectory {
         })
     }
 
-    /// Fails if the path leads to another directory now. Some file systems renumber directories, so its lock file must differ too.
+    /// Fails if the path now leads to another directory. Some file systems renumber the inodes of
+    /// directories, so the lock file must differ too before the directory counts as replaced.
     fn check_not_replaced(&self) -> io::Result<()> {
         let held = self
             .held
@@ -89,7 +93,8 @@ impl OsDirectory {
         Ok(())
     }
 
-    /// Returns how files are opened. Other users of the machine cannot read new ones.
+    /// Returns the options with which files are opened. Other users of the machine cannot read new
+    /// files.
     fn options() -> OpenOptions {
         let mut options = OpenOptions::new();
         options.read(true).write(true);
@@ -160,7 +165,7 @@ impl Directory for OsDirectory {
         }
     }
 
-    /// Needs no permission to write: tokens and certificates are often mounted read-only.
+    /// Opens the file read-only, because tokens and certificates are often mounted read-only.
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         match fs::read(self.path.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -179,7 +184,8 @@ impl Directory for OsDirectory {
             #[cfg(not(unix))]
             self.path.join(name),
         );
-        // Not by `open`: the file may be another process's.
+        // Truncate through `set_len`, which claims the file, and not while opening it: another
+        // process may be using the file.
         if file.len()? > 0 {
             file.set_len(0)?;
         }
@@ -229,7 +235,8 @@ impl Directory for OsDirectory {
         if fs::metadata(self.path.join(name)).is_ok_and(|found| found.len() == bytes as u64) {
             return Ok(());
         }
-        // A file system that compresses would keep no space for zeros.
+        // The content is random, because a compressing file system would allocate no space for
+        // zeros.
         let mut content = vec![0; bytes];
         fastrand::Rng::with_seed(0).fill(&mut content);
         let written = self.create(name).and_then(|file| file.write(0, &content));
@@ -239,7 +246,8 @@ impl Directory for OsDirectory {
 
 impl DirectoryLock for File {}
 
-/// A file with an exclusive `flock`. The `File` of another `Directory` may have any kind of lock, and proves nothing.
+/// A file with an exclusive `flock`. It is a separate type because the plain `File` that another
+/// `Directory` returns may hold any kind of lock, and proves nothing.
 #[derive(Debug)]
 struct OsLock {
     /// Tells the other handles of this process that the lock is their own.
@@ -254,7 +262,7 @@ impl DirectoryLock for OsLock {
     #[cfg(target_os = "linux")]
     fn id(&self) -> Option<super::LockId> {
         let boot = fs::read_to_string(super::LockId::BOOT_ID_PATH).ok()?;
-        // Of the open file: its name may belong to another one by now.
+        // Use the metadata of the open file, because its name may belong to another file by now.
         let file = self.file.metadata().ok()?;
         super::LockId::new(&boot, file.dev(), file.ino())
     }
@@ -270,8 +278,9 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     use std::os::windows::fs::OpenOptionsExt as _;
     /// `FILE_FLAG_BACKUP_SEMANTICS`, without which a directory does not open.
     const OPEN_DIRECTORY: u32 = 0x0200_0000;
-    /// `ERROR_INVALID_FUNCTION`, `ERROR_ACCESS_DENIED`, `ERROR_NOT_SUPPORTED` and `ERROR_INVALID_PARAMETER`. A parent may
-    /// not be writable, and file systems other than NTFS may not flush directories.
+    /// `ERROR_INVALID_FUNCTION`, `ERROR_ACCESS_DENIED`, `ERROR_NOT_SUPPORTED` and
+    /// `ERROR_INVALID_PARAMETER`. A parent may not be writable, and file systems other than NTFS
+    /// may not flush directories.
     const CANNOT_FLUSH: [i32; 4] = [1, 5, 50, 87];
     let directory = File::options()
         .write(true)
@@ -288,7 +297,7 @@ fn sync_directory(_path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads and writes at offsets. So overlapping calls do not share a file position.
+/// A file that reads and writes at offsets, so that overlapping calls do not share a file position.
 #[cfg(unix)]
 #[derive(Debug)]
 struct OsFile {
@@ -305,7 +314,7 @@ impl OsFile {
         }
     }
 
-    /// Returns the file for a change.
+    /// Claims the file for this process, and returns it so that it can be changed.
     fn claimed(&self) -> io::Result<&File> {
         if self.claim.get().is_none() {
             // A concurrent call may have been first.
@@ -435,7 +444,7 @@ mod tests {
         assert_eq!(held.id(), Some(first));
     }
 
-    /// To `flock`, a handle that is opened elsewhere is like that of another process.
+    /// `flock` treats a separately opened handle like a handle of another process.
     #[cfg(unix)]
     #[test]
     fn only_one_process_changes_a_file() {

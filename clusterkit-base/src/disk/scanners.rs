@@ -1,9 +1,10 @@
-//! Waits for virus scanners and indexers, which on Windows keep a new file from being renamed or removed.
+//! Waits for virus scanners and indexers, which on Windows keep a new file from being renamed or
+//! removed.
 
 use std::io;
 use std::time::Duration;
 
-/// Together, these let a scanner take 5 s.
+/// The number of retries and the delay between them. Together, they give a scanner 5 s.
 const RETRIES: u32 = 100;
 const BACKOFF: Duration = Duration::from_millis(50);
 

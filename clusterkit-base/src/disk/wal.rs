@@ -1,7 +1,8 @@
-//! [`Tail`]: a file of numbered, checksummed records. The WAL of the Raft log is one, and so are the WAL and the spools
-//! of `clusterkit-replica`.
+//! [`Tail`]: a file of numbered, checksummed records. The WAL of the Raft log has this format, and
+//! so do the WAL and the spools of `clusterkit-replica`.
 //!
-//! A record is given in pieces, and written in chunks, so that a large one is never copied as a whole.
+//! A record is given in pieces, and written in chunks, so that a large one is never copied as a
+//! whole.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,7 +29,7 @@ pub const SECTOR_BYTES: usize = 512;
 /// How much is preallocated at once, in bytes.
 const PREALLOCATE_BYTES: usize = 256 << 10;
 
-/// The most bytes of one write.
+/// The maximum size of one write, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The place in a file where the next record is written or read.
@@ -87,7 +88,7 @@ impl Tail {
         }
     }
 
-    /// Moves behind `record`, whether or not it is written yet.
+    /// Advances past `record`, whether or not it has been written yet.
     pub fn skip(&mut self, record: &[Bytes]) {
         self.number += 1;
         self.end += framed(length_of(record));
@@ -187,7 +188,8 @@ impl RecordWriter {
 
     /// Writes the next chunk. Returns its size, which is 0 after the last one.
     pub fn write_chunk(&mut self) -> io::Result<usize> {
-        // A chunk ends with a sector: after a crash, a half-filled one would look like corruption.
+        // A chunk ends at a sector boundary, because a half-filled sector would look like
+        // corruption after a crash.
         let offset = usize::try_from(self.place.at % SECTOR_BYTES as u64);
         let size = CHUNK_BYTES - offset.map_err(io::Error::other)?;
         let left: usize = self.pieces.iter().map(Bytes::len).sum();

@@ -1,7 +1,9 @@
-//! The files of an [`OsDirectory`](super::OsDirectory) on Windows, and on other systems that are not Unix.
+//! The files of an [`OsDirectory`](super::OsDirectory) on Windows, and on other systems that are
+//! not Unix.
 //!
-//! A compaction replaces or removes a file that is still open. Windows does that only on file systems with POSIX semantics,
-//! such as local NTFS. For the others, the process keeps a table of its handles, and closes those that are in the way.
+//! A compaction replaces or removes a file that is still open. Windows does that only on file
+//! systems with POSIX semantics, such as local NTFS. For the others, the process keeps a table of
+//! its handles, and closes those that are in the way.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -11,13 +13,14 @@ use std::thread::sleep;
 
 use super::{DiskFile, scanners};
 
-/// Is `None` once [`close_handles`] has closed it.
+/// An open file, or `None` once [`close_handles`] has closed it.
 type Handle = Mutex<Option<File>>;
 
 /// The handles of this process, each with the current path of its file.
 static OPEN: Mutex<Vec<(PathBuf, Weak<Handle>)>> = Mutex::new(Vec::new());
 
-/// Seeks under a lock, for systems without portable calls that read and write at offsets.
+/// A file that seeks under a lock, for systems without portable calls that read and write at
+/// offsets.
 #[derive(Debug)]
 pub(super) struct OsFile(Arc<Handle>);
 
@@ -88,7 +91,8 @@ pub(super) fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result
 pub(super) fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     let path = path.as_ref();
     scanners::retry(|| fs::remove_file(path), sleep)?;
-    // The removal may wait for the last handle, and keep the name from being used for a new file.
+    // Windows may defer the removal until the last handle is closed. Until then, the name cannot be
+    // used for a new file.
     if !matches!(path.try_exists(), Ok(false)) {
         close_handles(path);
     }

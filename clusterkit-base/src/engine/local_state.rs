@@ -1,4 +1,4 @@
-//! [`LocalState`]: the state machine of a node whose log is outside it.
+//! [`LocalState`]: the state machine of a node whose log is kept by an external engine.
 //!
 //! The state machine of `clusterkit-raft` is its counterpart. Both publish through `views.rs`.
 
@@ -19,7 +19,8 @@ use crate::views::{Role, ViewCell};
 
 /// The replicated state of one node, and the views of it.
 ///
-/// An engine calls [`apply`](Self::apply) for each committed entry in order, and then [`publish`](Self::publish).
+/// An engine calls [`apply`](Self::apply) for each committed entry in order, and then
+/// [`publish`](Self::publish).
 #[derive(Debug)]
 pub struct LocalState {
     views: ViewCell,
@@ -38,8 +39,8 @@ impl LocalState {
     /// Returns the log entry for `command`.
     ///
     /// # Errors
-    /// [`ProposeError`] if a member does not know the command, or if it is too large, alone or with the custom data in
-    /// the current view.
+    /// [`ProposeError`] if a member does not know the command, or if it is too large, alone or with
+    /// the custom data in the current view.
     pub fn encode(&self, command: &Command) -> Result<Bytes, ProposeError> {
         let state = &self.view().state;
         if let Command::SetData { key, value, .. } = command {
@@ -48,8 +49,8 @@ impl LocalState {
         command::encode(command, state)
     }
 
-    /// Applies the committed `entry` at `index`, and returns the result for its proposer. No view shows it before
-    /// [`publish`](Self::publish).
+    /// Applies the committed `entry` at `index`, and returns the result for its proposer. No view
+    /// shows it before [`publish`](Self::publish).
     ///
     /// # Errors
     /// [`EngineError::Fatal`] if this build cannot apply the entry. The engine must then stop.
@@ -64,12 +65,14 @@ impl LocalState {
             .map_err(|error| EngineError::Fatal(Box::new(error)))
     }
 
-    /// Returns the state after the last applied entry, published or not. A snapshot is its encoding by [`crate::codec`].
+    /// Returns the state after the last applied entry, published or not. A snapshot is its encoding
+    /// by [`crate::codec`].
     pub fn state(&self) -> Arc<ClusterState> {
         Arc::clone(&self.lock().0)
     }
 
-    /// Replaces the state by that of a snapshot. No view shows it before [`publish`](Self::publish).
+    /// Replaces the state by that of a snapshot. No view shows it before
+    /// [`publish`](Self::publish).
     pub fn restore(&self, state: ClusterState) {
         let plans = PlanHistory::starting_after(state.applied());
         let mut applied = self.lock();
@@ -77,8 +80,8 @@ impl LocalState {
         self.views.wake_all_next();
     }
 
-    /// Publishes the applied state and the leader of `term` in one view, unless neither has changed. `is_leader` is
-    /// whether this process is that leader.
+    /// Publishes the applied state and the leader of `term` in one view, unless neither has
+    /// changed. `is_leader` is whether this process is that leader.
     pub fn publish(&self, leader: Option<RaftId>, term: u64, is_leader: bool) {
         let (state, plans) = &*self.lock();
         let role = Role {
@@ -89,12 +92,14 @@ impl LocalState {
         self.views.publish_both(state, plans, role);
     }
 
-    /// Makes the topology that of the member `me`. The node calls this before `ExternalLog::belongs`.
+    /// Sets the member `me` from whose point of view the topology is built. The node calls this
+    /// before `ExternalLog::belongs`.
     pub fn set_member(&self, me: RaftId) {
         self.views.set_member(me);
     }
 
-    /// Gives the topologies the function of their custom hash. Only the first call has an effect.
+    /// Sets the custom hash function that the topologies use for keys. Only the first call has an
+    /// effect.
     pub fn set_key_hasher(&self, own: CustomHash) {
         self.views.set_key_hasher(own);
     }

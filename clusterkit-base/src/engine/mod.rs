@@ -1,16 +1,19 @@
 //! The interface for a control plane other than embedded Raft, such as etcd.
 //!
-//! An engine replaces the Raft log and its election, and nothing else: heartbeats, leases, failure detection and
-//! admission stay between the nodes. It orders encoded commands and names a leader. It feeds both to the node's
-//! [`LocalState`], which applies the commands and publishes the views. [`check_engine`] is the
-//! conformance suite.
+//! An engine replaces the Raft log and its election, and nothing else: heartbeats, leases, failure
+//! detection and admission stay between the nodes. It orders encoded commands and names a leader.
+//! It feeds both to the node's [`LocalState`], which applies the commands and publishes the views.
+//! [`check_engine`] is the conformance suite.
 //!
 //! The safety of leases rests on two obligations of [`ControlPlane`]:
 //!
-//! - [`propose_as_leader`](ControlPlane::propose_as_leader) commits a command only if no later term has begun.
-//! - After [`confirmed`](ControlPlane::confirmed) has reported a round, every later term begins after that round began.
+//! - [`propose_as_leader`](ControlPlane::propose_as_leader) commits a command only if no later term
+//!   has begun.
+//! - After [`confirmed`](ControlPlane::confirmed) has reported a round of leadership confirmation,
+//!   no later term can have begun before that round did.
 //!
-//! The first entry of every term but the first is `Command::Lead`, and a node leads only after it has applied that entry.
+//! Every term after the first begins with the entry `Command::Lead`, and a node leads only after it
+//! has applied that entry.
 
 mod local_state;
 
@@ -39,17 +42,19 @@ pub use local_state::LocalState;
 /// A control plane outside the nodes. A node opens it once per start.
 #[async_trait]
 pub trait ControlEngine: Debug + Send + Sync + 'static {
-    /// Returns a short name, such as `etcd`. The status shows it, and the data directory records it.
+    /// Returns a short name, such as `etcd`. The status shows it, and the data directory records
+    /// it.
     fn name(&self) -> &str;
 
-    /// Returns whether only their names keep the clusters on this control plane apart. A new node then does not start with the
-    /// default name.
+    /// Returns whether the clusters on this control plane are distinguished only by their names. If
+    /// so, a new node refuses to start with the default cluster name.
     fn needs_cluster_name(&self) -> bool {
         false
     }
 
-    /// Opens the log of the cluster, which may be empty. On success, `context.state` has every entry that was
-    /// committed before the call. The log only follows until [`ExternalLog::belongs`].
+    /// Opens the log of the cluster, which may be empty. On success, `context.state` has every
+    /// entry that was committed before the call. Until [`ExternalLog::belongs`] is called, this
+    /// process only follows the log.
     ///
     /// # Errors
     /// [`EngineError`]; nothing has changed.
@@ -61,13 +66,14 @@ pub trait ControlEngine: Debug + Send + Sync + 'static {
 
 /// One process's handle on the log of a [`ControlEngine`].
 ///
-/// [`stats`](ControlPlane::stats) has no voters. Its learners are the standbys: the few members, the leader among them,
-/// that take over first. In a secured cluster, they keep the key of the CA.
+/// [`stats`](ControlPlane::stats) reports no voters. The learners that it reports are the standbys:
+/// the few members, including the leader, that are first in line to lead. In a secured cluster,
+/// they keep the key of the CA.
 #[async_trait]
 pub trait ExternalLog: ControlPlane {
-    /// Creates the cluster if the log is empty: commits `bootstrap` at index 1, and makes this process the leader of
-    /// term 1, as [`RaftId::BOOTSTRAP`]. Returns `false` if another process was first. Either way, the view has a
-    /// cluster afterwards.
+    /// Creates the cluster if the log is empty: commits `bootstrap` at index 1, and makes this
+    /// process the leader of term 1, as [`RaftId::BOOTSTRAP`]. Returns `false` if another process
+    /// was first. Either way, the view has a cluster afterwards.
     ///
     /// # Errors
     /// As [`ControlPlane::propose`].
@@ -76,9 +82,10 @@ pub trait ExternalLog: ControlPlane {
     /// Dropping the future leaves the outcome unknown.
     async fn form(&self, bootstrap: Command) -> Result<bool, ProposeError>;
 
-    /// Takes over a cluster in which no member responds, so that none can admit this node. Waits out all leases, marks
-    /// every live node down, admits `spec`, and leads. Returns the id of the new member, or `None` if a member is
-    /// alive. By default, an engine cannot do that, and returns `None`.
+    /// Takes over a cluster in which no member responds, so that none can admit this node. Waits
+    /// out all leases, marks every live node down, admits `spec`, and leads. Returns the id of the
+    /// new member, or `None` if a member is alive. By default, an engine cannot do that, and
+    /// returns `None`.
     ///
     /// # Errors
     /// As [`ControlPlane::propose`].
@@ -92,9 +99,10 @@ pub trait ExternalLog: ControlPlane {
     /// Records that this process is the member `me`. From then on, it may become the leader.
     fn belongs(&self, me: RaftId);
 
-    /// Records that the leader has responded to a heartbeat or an announcement of this node. `renewed` is whether the
-    /// response renewed the lease. An engine may elect another leader when these calls stop. A node that is starved
-    /// of CPU continues them for a while after the last renewal.
+    /// Records that the leader has responded to a heartbeat or an announcement of this node.
+    /// `renewed` is whether the response renewed the lease. An engine may elect another leader when
+    /// these calls stop. On a node that is starved of CPU, the calls continue for a while after the
+    /// last renewal.
     fn leader_responded(&self, _renewed: bool) {}
 
     /// Returns why commands cannot be committed right now, for operators. Must not block.
@@ -102,7 +110,8 @@ pub trait ExternalLog: ControlPlane {
         None
     }
 
-    /// Waits until this process can no longer follow the log, and returns the reason. The node then stops serving.
+    /// Waits until this process can no longer follow the log, and returns the reason. The node then
+    /// stops serving.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -110,13 +119,14 @@ pub trait ExternalLog: ControlPlane {
         std::future::pending().await
     }
 
-    /// Returns whether the log has lost committed entries, for example by a restore from a backup. Nothing is committed
-    /// or confirmed then, until [`recover`](Self::recover).
+    /// Returns whether the log has lost committed entries, for example by a restore from a backup.
+    /// Nothing is committed or confirmed then, until [`recover`](Self::recover).
     fn is_halted(&self) -> bool {
         false
     }
 
-    /// Ends a halt: replaces the log by the state of this node, in a new generation without the nodes `lost`.
+    /// Ends a halt: replaces the log by the state of this node, in a new generation without the
+    /// nodes `lost`.
     ///
     /// # Errors
     /// As [`ControlPlane::propose`].
@@ -189,7 +199,8 @@ pub enum EngineError {
     /// The engine does not respond. A starting node retries until its join timeout.
     #[error(transparent)]
     Unavailable(Box<dyn Error + Send + Sync>),
-    /// A retry cannot help: the credentials are wrong, or the log belongs to another cluster or cannot be read.
+    /// A retry cannot help: the credentials are wrong, or the log belongs to another cluster or
+    /// cannot be read.
     #[error(transparent)]
     Fatal(Box<dyn Error + Send + Sync>),
 }

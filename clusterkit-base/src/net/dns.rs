@@ -1,7 +1,8 @@
-//! [`DnsCache`]: keeps connecting to names while DNS is down, by serving stale addresses (RFC 8767).
+//! [`DnsCache`]: keeps connecting to names while DNS is down, by serving stale addresses (RFC
+//! 8767).
 //!
-//! It starts no tasks. A lookup belongs to the cache, so it outlives the request that began it, and the next request
-//! finds its result.
+//! The cache starts no tasks. A lookup belongs to the cache, so it outlives the request that began
+//! it, and the next request finds its result.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,16 +34,17 @@ const NAMES_MAX: usize = 4_096;
 
 /// A [`Network`] that keeps the last good addresses of each name.
 ///
-/// New connections still cause lookups, at most one at a time for each name, so a name that has moved is followed. If
-/// the lookup fails, or takes more than 100 ms, the connection goes to the last good addresses. Names that the inner
-/// network does not [resolve](Network::resolve) are passed to it unchanged.
+/// New connections still cause lookups, at most one at a time for each name, so a name that has
+/// moved is followed. If the lookup fails, or takes more than 100 ms, the connection goes to the
+/// last good addresses. Names that the inner network does not [resolve](Network::resolve) are
+/// passed to it unchanged.
 pub struct DnsCache {
     network: Arc<dyn Network>,
     bind_timeout: Duration,
     names: Mutex<BTreeMap<String, Entry>>,
 }
 
-/// Returns no addresses if it fails.
+/// A DNS lookup that several requests can await. It returns no addresses if it fails.
 type Lookup = Shared<BoxFuture<'static, Vec<IpAddr>>>;
 
 #[derive(Clone)]
@@ -50,9 +52,9 @@ struct Entry {
     /// The latest lookup, which may still run.
     lookup: Lookup,
     started: Instant,
-    /// The last good addresses before it.
+    /// The last good addresses from before the latest lookup.
     stale: Vec<IpAddr>,
-    /// Whether the lookup before it failed. Connections do not wait for this one then.
+    /// Whether the previous lookup failed. If so, connections do not wait for the latest lookup.
     is_failing: bool,
 }
 
@@ -73,7 +75,8 @@ impl DnsCache {
         }
     }
 
-    /// Sets how long [`bind`](Network::bind) waits for a name that does not resolve yet. Default: not at all.
+    /// Sets how long [`bind`](Network::bind) waits for a name that does not resolve yet. Default:
+    /// not at all.
     #[must_use]
     pub fn bind_timeout(mut self, timeout: Duration) -> Self {
         self.bind_timeout = timeout;

@@ -1,6 +1,8 @@
-//! Connects to a name with several addresses, without waiting long for one that is silent (RFC 8305).
+//! Connects to a name with several addresses, without waiting long for one that is silent (RFC
+//! 8305).
 //!
-//! `localhost` needs that: Windows takes 2 s to refuse `::1` when the server listens on `127.0.0.1`.
+//! `localhost` needs that: Windows takes 2 s to refuse `::1` when the server listens on
+//! `127.0.0.1`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,10 +15,12 @@ use tokio::time::sleep;
 /// The head start of an attempt before the next one begins.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// The same on loopback, where a server accepts at once. The longer delay would exceed the timeout of a heartbeat.
+/// The head start of an attempt on loopback, where a server accepts at once. The longer delay would
+/// exceed the timeout of a heartbeat.
 const LOOPBACK_DELAY: Duration = Duration::from_millis(10);
 
-/// Returns the first connection that succeeds, or else the last error. Returns `None` without addresses.
+/// Returns the first connection that succeeds, or else the last error. Returns `None` without
+/// addresses.
 pub(super) async fn connect_to_any<T, F: Future<Output = io::Result<T>>>(
     addresses: Vec<SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
@@ -54,7 +58,8 @@ mod tests {
     const SILENT: u16 = 1;
     const REFUSES: u16 = 2;
 
-    /// Returns the address that has accepted, or the kind of the error, and the time until then in milliseconds.
+    /// Returns the address that has accepted, or the kind of the error, and the time until then in
+    /// milliseconds.
     async fn connect(addresses: &[&str]) -> (Option<Result<String, io::ErrorKind>>, u128) {
         let addresses = addresses.iter().map(|address| address.parse().unwrap());
         let begun = clock::now();

@@ -6,16 +6,18 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
 
-/// The silence before the first probe, the time between probes, and their number.
+/// The idle time before the first probe, the interval between probes, and the number of probes.
 const IDLE: Duration = Duration::from_secs(15);
 const INTERVAL: Duration = Duration::from_secs(5);
 const PROBES: u32 = 3;
 
-/// Makes the connections of `listener` close 30 s after their client has vanished, as those of the cluster port do.
+/// Makes the connections of `listener` close 30 s after their client has vanished, as those of the
+/// cluster port do.
 ///
-/// Call it for a server of the application. Otherwise a client that loses its network keeps its WebSocket or stream,
-/// and its slots on two nodes, until the ownership ends. Linux passes these options on to accepted connections; other
-/// systems may apply their own times.
+/// Call it for the listener of the application's own server. Otherwise a client that loses its
+/// network keeps its WebSocket or stream, and its connection slots on two nodes, until the
+/// ownership ends. Linux passes these options on to accepted connections; other systems may apply
+/// their own timeouts.
 ///
 /// # Errors
 /// The error of the system.
@@ -23,14 +25,16 @@ pub fn keep_alive(listener: &TcpListener) -> io::Result<()> {
     incoming(&SockRef::from(listener))
 }
 
-/// Also limits how long data may stay unacknowledged, during which TCP sends no probes.
+/// Enables keep-alive on an incoming connection. Also limits how long sent data may stay
+/// unacknowledged, because TCP sends no probes during that time.
 pub(super) fn incoming(socket: &SockRef<'_>) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(IDLE + INTERVAL * PROBES))?;
     outgoing(socket)
 }
 
-/// Sets no limit for unacknowledged data: it would also end an upload to a handler that does not read for that long.
+/// Enables keep-alive on an outgoing connection. Sets no timeout for unacknowledged data, because
+/// that would also end an upload to a handler that does not read for that long.
 pub(super) fn outgoing(socket: &SockRef<'_>) -> io::Result<()> {
     let probes = TcpKeepalive::new().with_time(IDLE);
     #[cfg(any(target_os = "linux", target_os = "macos", target_os = "freebsd"))]
@@ -75,7 +79,8 @@ mod tests {
             .unwrap();
         let arrival = listener.accept().await.unwrap();
         let ends = [port, arrival.address.port()].map(|port| format!(":{port:04X} "));
-        // The sixth column begins with the running timer: 2 is keep-alive. A read can skip rows while sockets change.
+        // The sixth column begins with the running timer: 2 is keep-alive. A read can skip rows
+        // while sockets change.
         let is_probed = |_| {
             let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
             let rows = table

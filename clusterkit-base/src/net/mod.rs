@@ -1,8 +1,8 @@
 //! Opens and accepts connections: the trait [`Network`], and its implementation with TCP.
 //!
-//! The server and the client open connections only through this trait. So a whole cluster can run over
-//! another network, for example a simulated or an encrypted one, or through a proxy. This module does
-//! not interpret the bytes on the connections.
+//! The server and the client open connections only through this trait. So a whole cluster can run
+//! over another network, for example a simulated or an encrypted one, or through a proxy. This
+//! module does not interpret the bytes on the connections.
 //!
 //! Each end of a connection gets a [`Proof`] of the other end's identity. TCP authenticates nobody.
 
@@ -34,8 +34,8 @@ pub use merged::Merged;
 pub use peeked::Peeked;
 pub use socket::move_socket_here;
 
-/// The listen backlog, if the system allows it. A client that overflows it retries only after a second. The default of
-/// 128 is too small for clients that open a connection for each request.
+/// The listen backlog, if the system allows it. A client that overflows it retries only after a
+/// second. The default of 128 is too small for clients that open a connection for each request.
 const BACKLOG: u16 = 4_096;
 
 /// How many ephemeral IPv4 ports are tried, until one is free for IPv6 too.
@@ -49,7 +49,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + ?Sized> Stream for T {}
 /// A connection of any [`Network`].
 pub type BoxStream = Box<dyn Stream>;
 
-/// The ALPN names of the protocols that a server of this build speaks. The preferred one comes first.
+/// The ALPN names of the protocols that a server of this build speaks. The preferred one comes
+/// first.
 pub const PROTOCOLS: &[&str] = if cfg!(feature = "alpn-h2") {
     &["h2", "http/1.1"]
 } else {
@@ -104,9 +105,9 @@ pub struct Caller {
 pub struct Arrival {
     /// The remote address of the connection.
     pub address: SocketAddr,
-    /// Performs the handshake, if the network has one, and returns the connection with the proof of the caller's
-    /// identity. The caller may never respond, so the server must apply a timeout. Dropping the future closes the
-    /// connection.
+    /// Performs the handshake, if the network has one, and returns the connection with the proof of
+    /// the caller's identity. The caller may never respond, so the server must apply a timeout.
+    /// Dropping the future closes the connection.
     pub handshake: BoxFuture<'static, io::Result<(BoxStream, Proof)>>,
 }
 
@@ -118,8 +119,8 @@ impl Debug for Arrival {
     }
 }
 
-/// Returns the address under which per-caller limits are tracked. One machine can own a whole IPv6 /64, so such a
-/// prefix is treated as one caller.
+/// Returns the address under which per-caller limits are tracked. One machine can own a whole IPv6
+/// /64, so such a prefix is treated as one caller.
 #[must_use]
 pub fn site(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -128,8 +129,9 @@ pub fn site(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Raises the soft open-file limit of this process to 65,536, or as far as the hard limit allows. Call it before the node
-/// starts: the node derives its limits for connections and streams from it. Child processes inherit the new limit.
+/// Raises the soft open-file limit of this process to 65,536, or as far as the hard limit allows.
+/// Call it before the node starts: the node derives its limits for connections and streams from it.
+/// Child processes inherit the new limit.
 pub fn raise_open_file_limit() {
     #[cfg(unix)]
     {
@@ -137,7 +139,8 @@ pub fn raise_open_file_limit() {
         let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
             return;
         };
-        // No limit of a node grows beyond the first. macOS may refuse more than the second, whatever the hard limit.
+        // No limit of a node grows further beyond 65,536 files. macOS may refuse more than 10,240,
+        // whatever the hard limit is.
         for wanted in [hard.min(65_536), hard.min(10_240)] {
             if wanted <= soft || setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).is_ok() {
                 return;
@@ -148,24 +151,26 @@ pub fn raise_open_file_limit() {
 
 /// Opens and accepts connections.
 ///
-/// Hosts are names or addresses without brackets. Errors must have the same kinds as socket errors, because the callers
-/// distinguish [`io::ErrorKind::AddrInUse`], [`io::ErrorKind::ConnectionRefused`] and others. Connections must not
-/// delay small writes.
+/// Hosts are names or addresses without brackets. Errors must have the same kinds as socket errors,
+/// because the callers distinguish [`io::ErrorKind::AddrInUse`],
+/// [`io::ErrorKind::ConnectionRefused`] and others. Connections must not delay small writes.
 #[async_trait]
 pub trait Network: Debug + Send + Sync + 'static {
-    /// Connects to `to`, and returns the connection with the proof of the other end's identity. A network that
-    /// authenticates peers must fail if the other end does not have the expected identity. TCP cannot check it.
+    /// Connects to `to`, and returns the connection with the proof of the other end's identity. A
+    /// network that authenticates peers must fail if the other end does not have the expected
+    /// identity. TCP cannot check it.
     ///
     /// # Errors
-    /// The error of the connection attempt; no request was sent. If the host does not respond, the call may never
-    /// return, so callers must apply a timeout.
+    /// The error of the connection attempt; no request was sent. If the host does not respond, the
+    /// call may never return, so callers must apply a timeout.
     ///
     /// # Cancel safety
     /// Dropping the future closes what was opened.
     async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)>;
 
-    /// Does the same as [`connect`](Self::connect), for a connection that will speak HTTP/2. A network with TLS offers
-    /// `h2` by ALPN, and one that wraps another network forwards the call. By default, it calls `connect`.
+    /// Does the same as [`connect`](Self::connect), for a connection that will speak HTTP/2. A
+    /// network with TLS offers `h2` by ALPN, and one that wraps another network forwards the call.
+    /// By default, it calls `connect`.
     ///
     /// # Errors
     /// As [`connect`](Self::connect).
@@ -176,7 +181,8 @@ pub trait Network: Debug + Send + Sync + 'static {
         self.connect(to).await
     }
 
-    /// Listens on `host` and `port`. An empty `host` means every interface; port 0 chooses a free port.
+    /// Listens on `host` and `port`. An empty `host` means every interface; port 0 chooses a free
+    /// port.
     ///
     /// # Errors
     /// The error of the system; nothing was bound.
@@ -185,8 +191,9 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// Nothing stays bound when the future is dropped.
     async fn bind(&self, host: &str, port: u16) -> io::Result<Box<dyn Listener>>;
 
-    /// Returns all current addresses of the name `host`. An address is returned unchanged. The default
-    /// implementation cannot resolve names. A node connects to these addresses in place of the name: see [`DnsCache`].
+    /// Returns all current addresses of the name `host`. An address is returned unchanged. The
+    /// default implementation cannot resolve names. A node connects to these addresses in place of
+    /// the name: see [`DnsCache`].
     ///
     /// # Errors
     /// The name is unknown, or the name service does not respond.
@@ -202,17 +209,19 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// Returns whether `host` is the machine on which this process runs.
     fn is_own(&self, host: &str) -> bool;
 
-    /// Returns whether untrusted callers may reach the addresses of this network. A node then refuses to listen there
-    /// without keys. Default false: an application that supplies its own network is responsible for securing it.
+    /// Returns whether untrusted callers may reach the addresses of this network. A node then
+    /// refuses to listen there without keys. Default false: an application that supplies its own
+    /// network is responsible for securing it.
     fn is_public(&self) -> bool {
         false
     }
 
-    /// Returns the local address from which this machine reaches `host`, `None` if it cannot reach it.
+    /// Returns the local address from which this machine reaches `host`, `None` if it cannot reach
+    /// it.
     fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr>;
 
-    /// Returns how many files and connections the process may have open, `None` without a limit. By default, this is
-    /// the soft `RLIMIT_NOFILE`.
+    /// Returns how many files and connections the process may have open, `None` without a limit. By
+    /// default, this is the soft `RLIMIT_NOFILE`.
     fn open_file_limit(&self) -> Option<usize> {
         #[cfg(unix)]
         {
@@ -234,8 +243,8 @@ pub trait Listener: Debug + Send + Sync + 'static {
     /// The error of the system.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
-    /// Waits for the next connection. Must not wait for messages of the caller: [`Arrival::handshake`] does that, so
-    /// that a slow caller delays no other one.
+    /// Waits for the next connection. Must not wait for messages of the caller:
+    /// [`Arrival::handshake`] does that, so that a slow caller delays no other one.
     ///
     /// # Errors
     /// One connection could not be accepted. The listener can still accept others.
@@ -267,7 +276,8 @@ impl Network for TcpNetwork {
             let reason = format!("`{}` has no address", to.host);
             io::Error::new(io::ErrorKind::InvalidInput, reason)
         })??;
-        // Disable Nagle's algorithm, or a small request waits until the previous one is acknowledged.
+        // Disable Nagle's algorithm, or a small request waits until the previous one is
+        // acknowledged.
         stream.set_nodelay(true)?;
         // A sandbox may lack the options, and the connection works without them.
         let _ = keep_alive::outgoing(&SockRef::from(&stream));
@@ -317,7 +327,8 @@ async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     Ok(listener)
 }
 
-/// Listens on every interface, with a socket for each address family. IPv6 is left out if the machine lacks it.
+/// Listens on every interface, with a socket for each address family. IPv6 is left out if the
+/// machine lacks it.
 async fn listen_dual_stack(port: u16) -> io::Result<Box<dyn Listener>> {
     let mut attempts = if port == 0 { PORT_ATTEMPTS } else { 1 };
     loop {
@@ -339,7 +350,8 @@ async fn listen_dual_stack(port: u16) -> io::Result<Box<dyn Listener>> {
 fn listen_ipv6_only(port: u16) -> io::Result<TcpListener> {
     let socket = TcpSocket::new_v6()?;
     SockRef::from(&socket).set_only_v6(true)?;
-    // As `TcpListener::bind` does it: on Windows, the option would let other processes take the port.
+    // As in `TcpListener::bind`, `SO_REUSEADDR` is set only on Unix. On Windows, it would let other
+    // processes take the port.
     socket.set_reuseaddr(cfg!(unix))?;
     socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
     socket.listen(BACKLOG.into())
@@ -353,8 +365,9 @@ impl Listener for TcpListener {
 
     async fn accept(&self) -> io::Result<Arrival> {
         let (stream, address) = Self::accept(self).await?;
-        // Disable Nagle's algorithm, or a small response waits until the previous one is acknowledged. The call fails
-        // if the connection was reset already. The first read then reports the error.
+        // Disable Nagle's algorithm, or a small response waits until the previous one is
+        // acknowledged. The call fails if the connection was reset already. The first read then
+        // reports the error.
         let _ = stream.set_nodelay(true);
         let _ = keep_alive::incoming(&SockRef::from(&stream));
         let stream: BoxStream = Box::new(socket::Accepted(Some(stream)));

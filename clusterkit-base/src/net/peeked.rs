@@ -13,7 +13,8 @@ use super::BoxStream;
 /// A connection whose first bytes show which protocol it speaks.
 pub struct Peeked {
     stream: BoxStream,
-    /// What [`Self::begins_with`] has read, and the reader has not.
+    /// The bytes that [`Self::begins_with`] has read ahead, and that the reader has not consumed
+    /// yet.
     begun: BytesMut,
 }
 
@@ -24,7 +25,7 @@ impl Debug for Peeked {
 }
 
 impl Peeked {
-    /// Returns `stream`, of which nothing has been read.
+    /// Wraps `stream`, from which nothing has been read yet.
     #[must_use]
     pub fn new(stream: BoxStream) -> Self {
         let begun = BytesMut::new();

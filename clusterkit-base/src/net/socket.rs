@@ -1,7 +1,7 @@
 //! [`Accepted`]: an accepted TCP connection that can move to the runtime which serves it.
 //!
-//! A socket belongs to the reactor of one runtime. If a task of another runtime reads it, each message wakes a thread of
-//! both.
+//! A socket belongs to the reactor of one runtime. If a task of another runtime reads it, each
+//! message wakes a thread in both runtimes.
 
 use std::io;
 use std::pin::Pin;
@@ -14,13 +14,13 @@ tokio::task_local! {
     static MOVING: ();
 }
 
-/// Moves the socket that `flush` flushes to the current runtime. Only a flush reaches it through TLS and the wrappers of
-/// an application's `Network`.
+/// Moves the socket that `flush` flushes to the current runtime. The move rides on a flush because
+/// only a flush reaches the socket through TLS and the wrappers of an application's `Network`.
 pub async fn move_socket_here<F: Future>(flush: F) -> F::Output {
     MOVING.scope((), flush).await
 }
 
-/// `None` after a move has failed.
+/// An accepted TCP connection. The stream is `None` after a move to another runtime has failed.
 pub(super) struct Accepted(pub(super) Option<TcpStream>);
 
 impl Accepted {

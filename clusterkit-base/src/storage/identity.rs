@@ -1,7 +1,8 @@
 //! The owner of a data directory, stored in the directory itself.
 //!
-//! A node writes this record before it contacts the cluster. So the directory can never be used for another
-//! node, another cluster or another Raft id. The caller creates the ids and counts the starts.
+//! A node writes this record before it contacts the cluster. So the directory can never be used for
+//! another node, another cluster or another Raft id. The caller creates the ids and counts the
+//! starts.
 
 use std::path::Path;
 
@@ -43,8 +44,8 @@ pub struct Identity {
     pub incarnation: Incarnation,
     /// The last process that was part of the cluster. The cluster may have refused later ones.
     pub active: Incarnation,
-    /// The cluster of the node, once it is known. It is kept after the node leaves, so that a node never
-    /// bootstraps another cluster with this directory.
+    /// The cluster of the node, once it is known. It is kept after the node leaves, so that a node
+    /// never bootstraps another cluster with this directory.
     pub cluster: Option<ClusterId>,
     /// The Raft id of the node while it belongs to the cluster.
     pub raft_id: Option<RaftId>,
@@ -104,8 +105,9 @@ impl Identity {
         }])
     }
 
-    /// Makes the next process follow `known`, a later process of this node than the directory has seen. The gap in the
-    /// count of starts tells the cluster that the application's store may lack writes.
+    /// Advances the incarnation past `known`, a later process of this node than the directory has
+    /// recorded. The gap in the count of starts tells the cluster that the application's store may
+    /// lack writes.
     pub fn skip_incarnations(&mut self, known: Incarnation) {
         self.active = self.active.max(known);
         self.incarnation = self.incarnation.max(known).next(0);

@@ -1,7 +1,7 @@
 //! A [`Storage`] in memory, which is lost when the process ends.
 //!
-//! Use it for tests, and for clusters that may lose the state of all nodes at once. After each restart, the
-//! node must join as a new one. The durable implementation is `RedbStorage`.
+//! Use it for tests, and for clusters that may lose the state of all nodes at once. After each
+//! restart, the node must join as a new one. The durable implementation is `RedbStorage`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::{LogRecord, Storage, StorageError, WriteOp};
 
-/// Keeps the Raft log, metadata and snapshot in memory. Clones share them, like a disk that is opened again.
+/// Keeps the Raft log, metadata and snapshot in memory. Clones share them, like a disk that is
+/// opened again.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStorage {
     inner: Arc<Mutex<Inner>>,

@@ -1,8 +1,8 @@
 //! The storage of the control plane: the [`Storage`] trait and its obligations.
 //!
-//! [`MemoryStorage`] is for tests, and for clusters that may lose their state. `clusterkit-raft` has the durable
-//! implementation. A storage only handles bytes and positions; the control plane defines the content. Check your own
-//! implementation with [`crate::testing::check_storage`].
+//! [`MemoryStorage`] is for tests, and for clusters that may lose their state. `clusterkit-raft`
+//! has the durable implementation. A storage only handles bytes and positions; the control plane
+//! defines the content. Check your own implementation with [`crate::testing::check_storage`].
 
 mod identity;
 mod memory;
@@ -22,7 +22,8 @@ use crate::disk::{Directory, DirectoryLock, LockId};
 /// Creates `directory` if it is missing, and takes the lock `name`.
 ///
 /// # Errors
-/// [`StorageError::Locked`] if the lock is already taken, otherwise the errors of [`StorageError::of_file`].
+/// [`StorageError::Locked`] if the lock is already taken, otherwise the errors of
+/// [`StorageError::of_file`].
 pub fn lock(directory: &dyn Directory, name: &str) -> Result<Box<dyn DirectoryLock>, StorageError> {
     let path = directory.path();
     let made = directory.make();
@@ -43,18 +44,21 @@ pub fn lock(directory: &dyn Directory, name: &str) -> Result<Box<dyn DirectoryLo
 ///
 /// - **Durable when it returns.** After `write` returned `Ok`, its whole batch survives a crash
 ///   of the process, a crash of the system and a loss of power.
-/// - **Atomic and ordered.** The operations of a batch are applied in their order, as one unit. After
-///   a crash, the storage contains the whole batch or no part of it, and never a batch without all
-///   earlier ones. A read that overlaps a `write` also sees the whole batch or no part of it.
+/// - **Atomic and ordered.** The operations of a batch are applied in their order, as one unit.
+///   After a crash, the storage contains the whole batch or no part of it, and never a batch
+///   without all earlier ones. A read that overlaps a `write` also sees the whole batch or no part
+///   of it.
 /// - **Read your writes.** After `write` returned `Ok`, every new read sees the batch.
 /// - **Errors are final.** After `write` failed, the state of its batch is unknown. The control
 ///   plane then stops this node; the storage may refuse every further call.
-/// - **No silent corruption.** A read returns the bytes that were written, or it fails. An implementation that
-///   cannot rely on its medium must store checksums.
-/// - **Any bytes.** Records, values and snapshots are binary, and an empty one differs from a missing one. A record has
-///   up to 4 MiB plus 1 KiB. A snapshot has up to 1 GiB, and so has a value on an external control plane. A batch may
-///   have thousands of operations.
-/// - **Any index below 2^63.** The first index is 0, and each recovery from a lost quorum skips about 10^12.
+/// - **No silent corruption.** A read returns the bytes that were written, or it fails. An
+///   implementation that cannot rely on its medium must store checksums.
+/// - **Any bytes.** Records, values and snapshots are binary, and an empty one differs from a
+///   missing one. A record has up to 4 MiB plus 1 KiB. A snapshot has up to 1 GiB. With an external
+///   control plane, a metadata value can have up to 1 GiB too. A batch may have thousands of
+///   operations.
+/// - **Any index below 2^63.** The first index is 0, and each recovery from a lost quorum skips
+///   about 10^12.
 pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// Applies `batch` atomically and durably.
     ///
@@ -70,9 +74,10 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the log records with an index in `from..until`, in ascending order.
     ///
-    /// Stops after the record with which the total size exceeds `max_bytes`. So it returns at least one
-    /// record if the range contains any. No other limit applies. The size of a record is its length, to which the
-    /// storage may add a fixed overhead of up to 64 bytes. The range may be empty, or extend beyond either end of the log.
+    /// Stops after the record with which the total size exceeds `max_bytes`. So it returns at least
+    /// one record if the range contains any. No other limit applies. The size of a record is its
+    /// length, to which the storage may add a fixed overhead of up to 64 bytes. The range may be
+    /// empty, or extend beyond either end of the log.
     ///
     /// # Errors
     /// [`StorageError`] when the medium fails or a record is damaged.
@@ -95,8 +100,8 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// [`StorageError`] when the medium fails or the snapshot is damaged.
     fn snapshot(&self) -> Result<Option<Bytes>, StorageError>;
 
-    /// Closes the storage, so that it can be opened again while this value still exists. Every later read or write
-    /// fails with [`StorageError::Closed`]. Closing twice does nothing.
+    /// Closes the storage, so that it can be opened again while this value still exists. Every
+    /// later read or write fails with [`StorageError::Closed`]. Closing twice does nothing.
     ///
     /// The default leaves the storage usable, which suits only a storage that holds no lock.
     fn close(&self) {}
@@ -110,9 +115,11 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
         Duration::ZERO
     }
 
-    /// Returns a number that changes with each completed step of a write, such as an fsync. Must not block.
+    /// Returns a number that changes with each completed step of a write, such as an fsync. Must
+    /// not block.
     ///
-    /// The disk counts as stalled while a [`write`](Self::write) runs and this number stays the same for about 2.5 s.
+    /// The disk counts as stalled while a [`write`](Self::write) runs and this number stays the
+    /// same for about 2.5 s.
     fn progress(&self) -> u64 {
         0
     }
@@ -127,14 +134,14 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Reports the feature level of the cluster. No build of a lower level needs to read the storage any more. Must not
-    /// block.
+    /// Reports the feature level of the cluster. No build of a lower level needs to read the
+    /// storage any more. Must not block.
     fn set_feature_level(&self, level: u32) {
         let _ = level;
     }
 
-    /// Returns the [identity](DirectoryLock::id) of the lock that the storage holds until it is closed. The default is
-    /// `None`.
+    /// Returns the [identity](DirectoryLock::id) of the lock that the storage holds until it is
+    /// closed. The default is `None`.
     fn lock_id(&self) -> Option<LockId> {
         None
     }
@@ -156,8 +163,9 @@ pub struct LogRecord {
     reason = "implementations must handle every operation"
 )]
 pub enum WriteOp {
-    /// Stores a record. Replaces an existing record with the same index. The log has no holes: the index
-    /// is the last one or directly follows it. An empty log accepts any index, also a purged one.
+    /// Stores a record. Replaces an existing record with the same index. The log has no holes: the
+    /// index is the last one or directly follows it. An empty log accepts any index, also a purged
+    /// one.
     Append(LogRecord),
     /// Removes the record with this index and all later ones. The index may be outside the log.
     TruncateFrom(u64),
@@ -191,8 +199,8 @@ impl WriteOp {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StorageError {
-    /// The data is damaged: it is truncated, overwritten or was not written by this library. Nothing was
-    /// changed. Retrying does not help; the node must join again as a new one.
+    /// The data is damaged: it is truncated, overwritten or was not written by this library.
+    /// Nothing was changed. Retrying does not help; the node must join again as a new one.
     #[error(
         "data in {} is damaged ({detail}): move the data directory aside and rejoin as a new node",
         path.display()
@@ -311,7 +319,8 @@ impl StorageError {
         matches!(self, Self::Locked { .. })
     }
 
-    /// Returns `NotWritable` for a path that cannot be used, `Locked` for a file of another process, and `Io` for a medium that fails.
+    /// Returns `NotWritable` for a path that cannot be used, `Locked` for a file of another
+    /// process, and `Io` for a medium that fails.
     #[must_use]
     pub fn of_file(path: &Path, source: io::Error) -> Self {
         use io::ErrorKind as Kind;

@@ -11,14 +11,15 @@ pub enum Execution {
     /// On separate threads, so that the work does not delay the tasks of the async runtime.
     #[default]
     Threads,
-    /// In the calling task. Only for simulations: their disks do not block, and threads would make runs
-    /// nondeterministic. With a real disk, the whole node would wait for each operation.
+    /// In the calling task. Only for simulations: their disks do not block, and threads would make
+    /// runs nondeterministic. With a real disk, the whole node would wait for each operation.
     Inline,
 }
 
 impl Execution {
-    /// Starts `work` at once and returns a future with its result. Dropping the future does not stop the work.
-    /// Must be called within a tokio runtime. If `work` panics, the error is the message of the panic.
+    /// Starts `work` at once and returns a future with its result. Dropping the future does not
+    /// stop the work. Must be called within a tokio runtime. If `work` panics, the error is the
+    /// message of the panic.
     pub fn run<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -68,7 +69,8 @@ tokio::task_local! {
     static INLINE: ();
 }
 
-/// Runs `work`, whose access to files then blocks the calling task. A simulation has no other threads.
+/// Runs `work` so that its file access blocks the calling task instead of using another thread.
+/// This is for simulations, which have no other threads.
 pub async fn without_threads<T>(work: impl Future<Output = T>) -> T {
     INLINE.scope((), work).await
 }

@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 pub struct TaskGroup {
     running: Mutex<JoinSet<()>>,
     runtime: Handle,
-    /// The inboxes of the tasks of [`Self::spawn_grouped`]. The first gets the next future.
+    /// The inboxes of the shared tasks of [`Self::spawn_grouped`]. The first inbox gets the next
+    /// future.
     groups: Mutex<VecDeque<UnboundedSender<BoxFuture<'static, ()>>>>,
 }
 
@@ -40,7 +41,8 @@ impl TaskGroup {
         tasks.spawn_on(task.boxed(), &self.runtime);
     }
 
-    /// Runs `work` as a task. Dropping the future ends it. Returns `None` if it panics, or the group ends.
+    /// Runs `work` as a task. Dropping the future ends it. Returns `None` if it panics, or the
+    /// group ends.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -56,15 +58,17 @@ impl TaskGroup {
         result.await.ok()
     }
 
-    /// Runs `work` in a task that it shares with others, of which there is one for every two threads. Futures that are
-    /// woken together then wake no second thread.
+    /// Runs `work` in a task that it shares with other futures. There is one such task for every
+    /// two threads of the runtime. Futures that are woken together then do not wake a second
+    /// thread.
     pub fn spawn_grouped(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         if groups.len() < self.runtime.metrics().num_workers().div_ceil(2) {
             let (group, mut inbox) = unbounded_channel();
             groups.push_front(group);
             self.spawn(async move {
-                // The set reschedules its task whenever it has polled all of its futures. This one is never due.
+                // `FuturesUnordered` reschedules its task whenever it has polled all of its
+                // futures. A future that is never woken prevents that.
                 let mut running = FuturesUnordered::from_iter([std::future::pending().boxed()]);
                 loop {
                     tokio::select! {

@@ -19,7 +19,8 @@ pub use execution::{Execution, run_blocking, without_threads};
 pub use group::TaskGroup;
 pub use threads::{Worker, detached_thread, repeat, repeat_during, run_on_thread};
 
-/// An aborted task ends when it next yields. One that takes longer than this hangs.
+/// How long to wait for an aborted task, which ends when it next yields. A task that takes longer
+/// than this is hung.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a task ended.
@@ -76,7 +77,8 @@ impl<T: Send + 'static> Task<T> {
         Ended::from_join((&mut self.handle).await)
     }
 
-    /// Waits for the end for at most `limit`, then aborts the task and waits until it is gone, unless it blocks its thread.
+    /// Waits up to `limit` for the task to end. After that, aborts the task and waits until it is
+    /// gone, but gives up if the task blocks its thread.
     pub async fn join_within(mut self, limit: Duration) -> Ended<T> {
         match tokio::time::timeout(limit, self.join()).await {
             Ok(ended) => ended,
@@ -146,7 +148,8 @@ pub fn spawn_detached(task: impl Future<Output = ()> + Send + 'static) -> JoinHa
     tokio::spawn(task.boxed())
 }
 
-/// Runs `work` on `runtime`, and cancels it if the future is dropped. Returns `None` if `runtime` ends first.
+/// Runs `work` on `runtime`, and cancels it if the future is dropped. Returns `None` if `runtime`
+/// ends first.
 ///
 /// # Panics
 /// If `work` panics.

@@ -36,7 +36,8 @@ impl Worker {
         Self(WorkerHandle::Task(spawn_detached(work)))
     }
 
-    /// Waits for the end of the thread or task. This blocks for a thread, so its work must be done already.
+    /// Waits for the end of the thread or task. This blocks for a thread, so its work must be done
+    /// already.
     pub async fn join(self) {
         match self.0 {
             WorkerHandle::Thread(thread) => drop(thread.join()),
@@ -45,7 +46,8 @@ impl Worker {
     }
 }
 
-/// Starts a thread that no owner joins, because it may block for ever. It must end when its input does.
+/// Starts a thread that no owner joins, because it may block for ever. It must end when its input
+/// does.
 pub fn detached_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new()
         .name(name.into())
@@ -53,8 +55,8 @@ pub fn detached_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::
         .map(drop)
 }
 
-/// Runs `work`, which may block, on a dedicated thread. Dropping the future cancels the work at its next await point,
-/// and blocks until then.
+/// Runs `work`, which may block, on a dedicated thread. Dropping the future cancels the work at its
+/// next await point, and blocks until then.
 pub async fn run_on_thread<T: Send + 'static>(
     execution: Execution,
     name: &str,
@@ -88,13 +90,13 @@ struct Running<T> {
 impl<T> Drop for Running<T> {
     fn drop(&mut self) {
         self.result.close();
-        // Afterwards, the same process can open the files again.
+        // Join the thread, so that the same process can open the files again afterwards.
         drop(self.thread.take().map(JoinHandle::join));
     }
 }
 
-/// Calls `tick` after each `period` until the returned future is dropped. With threads, this begins at once and depends
-/// on no async runtime. The future panics if `tick` does.
+/// Calls `tick` after each `period` until the returned future is dropped. With threads, this begins
+/// at once and depends on no async runtime. The future panics if `tick` does.
 pub fn repeat(
     execution: Execution,
     name: &str,
@@ -142,7 +144,8 @@ impl Drop for Repeating {
     }
 }
 
-/// Runs `work` on a new thread, and repeats `step` on this one until `work` has ended or `step` fails.
+/// Runs `work` on a new thread, and repeats `step` on this one until `work` has ended or `step`
+/// fails.
 ///
 /// # Panics
 /// If `work` panics, or the system cannot start a thread.

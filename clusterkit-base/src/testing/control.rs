@@ -1,4 +1,5 @@
-//! The conformance suite of control planes: [`check_control_plane`] for any, and [`check_engine`] for an external one.
+//! The conformance suites for control planes: [`check_control_plane`] for any control plane, and
+//! [`check_engine`] for an external one.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -19,7 +20,8 @@ use crate::command::COMMAND_MAX_BYTES;
 use crate::engine::{ControlEngine, EngineContext, ExternalLog, LocalState};
 use crate::storage::MemoryStorage;
 
-/// How long a condition may take. Much longer than normal, so that only a hang fails.
+/// The timeout for each condition. It is much longer than a condition normally takes, so that only
+/// a hang fails the check.
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// The interval at which conditions are polled, and at which a simulated leader responds.
@@ -89,7 +91,8 @@ fn leads(member: &dyn ControlPlane) -> Option<u64> {
     (leadership.is_leader && confirmed.term == leadership.term).then_some(confirmed.term)
 }
 
-/// Waits for a confirmed leader in a term after `term` that all `members` know. Returns its position and its term.
+/// Waits for a confirmed leader in a term after `term` that all `members` know. Returns its
+/// position and its term.
 async fn leader_after(
     rule: &'static str,
     members: &[Arc<dyn ControlPlane>],
@@ -104,10 +107,12 @@ async fn leader_after(
     .await
 }
 
-/// Checks three `members` of one running cluster against the contract of [`ControlPlane`], and shuts them down.
+/// Checks three `members` of one running cluster against the contract of [`ControlPlane`], and
+/// shuts them down.
 ///
-/// It checks the order of commands, that each is applied once, read barriers, size limits, transfers of leadership, the
-/// fencing of a former leader, and the election after a leader has stopped. It injects no network fault.
+/// It checks the order of commands, that each is applied once, read barriers, size limits,
+/// transfers of leadership, the fencing of a former leader, and the election after a leader has
+/// stopped. It injects no network fault.
 ///
 /// # Errors
 /// The first [`ControlViolation`].
@@ -223,8 +228,9 @@ async fn check_election(members: &[Arc<dyn ControlPlane>]) -> Checked {
 
 /// Checks that `engine` fulfils the obligations of [`ControlEngine`] and [`ExternalLog`].
 ///
-/// It opens the cluster `conformance`, which must not exist yet, as three processes. It checks that only one of them
-/// bootstraps the cluster, and that a later process catches up. Then it runs [`check_control_plane`].
+/// It opens the cluster `conformance`, which must not exist yet, as three processes. It checks that
+/// only one of them bootstraps the cluster, and that a later process catches up. Then it runs
+/// [`check_control_plane`].
 ///
 /// # Errors
 /// The first [`ControlViolation`].
@@ -264,7 +270,7 @@ pub async fn check_engine(engine: &dyn ControlEngine) -> Checked {
         let plane = |at: usize| -> Arc<dyn ControlPlane> { processes[at].log.clone() };
         check_control_plane([plane(0), plane(1), plane(2)]).await
     };
-    // In a node, the responses to its heartbeats do this.
+    // In a real node, the responses to its heartbeats cause these calls of `leader_responded`.
     let respond = async {
         let mut ticks = interval(TICK);
         loop {

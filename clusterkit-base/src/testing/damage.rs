@@ -1,4 +1,5 @@
-//! [`damaged`]: a mutation fuzzer, standing in for unauthenticated callers, other builds and failing disks.
+//! [`damaged`]: a mutation fuzzer, standing in for unauthenticated callers, other builds and
+//! failing disks.
 
 use fastrand::Rng;
 
@@ -15,8 +16,8 @@ const LENGTHS: [&[u8]; 6] = [
     b"\xfd\xff\xff\xff\xff\xff\xff\xff\xff",
 ];
 
-/// Returns mutated copies of `original`, the same ones in each run. No decoder of untrusted input may panic on any of
-/// them. The environment variable `FUZZ` sets their number.
+/// Returns mutated copies of `original`, the same ones in each run. No decoder of untrusted input
+/// may panic on any of them. The environment variable `FUZZ` sets their number.
 #[doc(alias("fuzz", "mutate"))]
 pub fn damaged(original: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let copies = std::env::var("FUZZ").ok();

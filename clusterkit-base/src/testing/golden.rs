@@ -1,5 +1,5 @@
-//! Golden files: bytes that the builds of each feature level wrote, and the values that this build reads
-//! from them.
+//! Golden files: bytes that the builds of each feature level wrote, and the values that this build
+//! reads from them.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,17 +15,17 @@ use crate::disk::{Directory, OsDirectory};
 
 /// Checks the format of a record: `samples` should hold every variant and every field.
 ///
-/// In `directory`, each feature level that has changed the bytes has a directory with two files: `NAME.bin` is a list of
-/// records that a build of that level wrote, and `NAME.txt` is the text of the values that this build reads from it. This
-/// function checks that
+/// In `directory`, each feature level that has changed the bytes has a directory with two files:
+/// `NAME.bin` is a list of records that a build of that level wrote, and `NAME.txt` is the text of
+/// the values that this build reads from it. This function checks that
 ///
 /// - this build can read every existing file, and the values match the text;
 /// - this build writes exactly the newest file;
 /// - this build ignores an unknown field in a record;
 /// - no damaged copy of the newest file makes the decoder panic.
 ///
-/// If the environment contains `BLESS`, all texts are written instead, and so is a file for this feature level if the
-/// bytes have changed.
+/// If the environment contains `BLESS`, all texts are written instead, and so is a file for this
+/// feature level if the bytes have changed.
 ///
 /// # Errors
 /// [`StorageViolation`] naming the file and what differs.
@@ -78,8 +78,8 @@ fn check_with<T: Serialize + Debug>(
     Ok(())
 }
 
-/// Compares `written`, the output of this build, with the newest file `name` in `directory`. Also compares the
-/// values that `read` returns for each level's file with the text of that file.
+/// Compares `written`, the output of this build, with the newest file `name` in `directory`. Also
+/// compares the values that `read` returns for each level's file with the text of that file.
 pub fn compare(
     directory: &Path,
     name: &str,
@@ -143,8 +143,8 @@ fn unreadable(error: &CodecError) -> StorageViolation {
     }
 }
 
-/// Returns `record` like a newer build could write it: with one more field in the struct or in the enum
-/// variant. Returns `None` if the record has no fields.
+/// Returns `record` as a newer build could write it: with one more field in the struct or in the
+/// enum variant. Returns `None` if the record has no fields.
 fn with_unknown_field(record: &[u8]) -> Option<Vec<u8>> {
     const ONE_ENTRY: u8 = 0x81;
     const LONG_MAP: u8 = 0xde;

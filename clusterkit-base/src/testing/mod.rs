@@ -1,7 +1,8 @@
 //! Conformance suites for the traits of this crate, and checks of stored formats.
 //!
-//! [`check_storage`] checks a storage, and [`check_engine`] a control plane. [`check_golden`] checks that this build reads
-//! the formats of every feature level, and [`damaged`] generates fuzz input for decoders.
+//! [`check_storage`] checks a storage, and [`check_engine`] a control plane. [`check_golden`]
+//! checks that this build reads the formats of every feature level, and [`damaged`] generates fuzz
+//! input for decoders.
 
 mod control;
 mod damage;

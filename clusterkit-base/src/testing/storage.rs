@@ -1,7 +1,7 @@
 //! [`check_storage`]: the conformance suite for a [`Storage`].
 //!
-//! This file has the phases. `storage/workload.rs` draws their operations, and `storage/comparison.rs` compares the
-//! results with those of a model.
+//! This file has the phases of the suite. `storage/workload.rs` generates their random operations,
+//! and `storage/comparison.rs` compares the results with a model's results.
 
 mod comparison;
 mod workload;
@@ -16,7 +16,8 @@ use crate::command::COMMAND_MAX_BYTES;
 use crate::storage::{Storage, StorageError, WriteOp};
 use crate::tasks;
 
-/// The log of each seed begins just below one of these indexes, where a wrong encoding overflows or changes its order.
+/// The log of each seed begins just below one of these indexes, where a wrong encoding overflows or
+/// changes its order.
 const BOUNDARIES: [u64; 8] = [
     0,
     1 << 8,
@@ -28,31 +29,34 @@ const BOUNDARIES: [u64; 8] = [
     100,
 ];
 
-/// The random batches of one seed. Each costs an fsync.
+/// The number of random batches for each seed. Each batch costs an fsync.
 const BATCHES: usize = 24;
 
-/// More records than the usual page of a database query, and than the log store caches.
+/// A record count that exceeds both the usual page size of a database query and the cache of the
+/// log store.
 const MANY_RECORDS: u64 = 5_000;
 
 /// Just above 1 MiB, a usual size of buffers and chunks.
 const LARGE_BYTES: usize = (1 << 20) + 1;
 
-/// Above 16 and 64 MiB, the usual limits of databases. An unoptimised build needs minutes for the checksums of the contract's 1 GiB.
+/// The size of the large snapshot. It exceeds 16 and 64 MiB, the usual limits of databases. It
+/// stays below the contract's 1 GiB, whose checksums take minutes in an unoptimised build.
 const SNAPSHOT_BYTES: usize = 65 << 20;
 
 /// Checks that the storage returned by `open` fulfils the obligations of [`Storage`].
 ///
-/// The suite writes about 200 seeded random batches, and compares the reads after each with a model. It also reopens
-/// the storage, reads during writes, and stores 5,000 records at once, a record of 4 MiB, a value of 1 MiB and a snapshot of
-/// 65 MiB. Test larger snapshots separately, and also fsync and checksums: the suite cannot crash the machine or damage
-/// the medium.
+/// The suite writes about 200 seeded random batches, and compares the reads after each with a
+/// model. It also reopens the storage, reads during writes, and stores 5,000 records at once, a
+/// record of 4 MiB, a value of 1 MiB and a snapshot of 65 MiB. Test larger snapshots separately,
+/// and also fsync and checksums: the suite cannot crash the machine or damage the medium.
 ///
-/// `open` is called several times. The first call must return an empty storage. Each later call must open
-/// the same storage again, after it was closed. Only the last call follows a drop without [`Storage::close`]. That
-/// call may fail, except with [`StorageError::Corrupted`].
+/// `open` is called several times. The first call must return an empty storage. Each later call
+/// must open the same storage again, after it was closed. Only the last call follows a drop without
+/// [`Storage::close`]. That call may fail, except with [`StorageError::Corrupted`].
 ///
 /// # Errors
-/// The first [`StorageViolation`], which may contain an error of `open`. Every run writes the same operations.
+/// The first [`StorageViolation`], which may contain an error of `open`. Every run writes the same
+/// operations.
 pub fn check_storage<S: Storage>(
     mut open: impl FnMut() -> Result<S, StorageError>,
 ) -> Result<(), StorageViolation> {
@@ -86,7 +90,8 @@ fn random_batches(comparison: &mut Comparison<'_>, seed: u64, boundary: u64) -> 
     comparison.reopen()
 }
 
-/// Reopens after each kind of operation, because a later one could persist what this one has not.
+/// Reopens the storage after each kind of operation, because a later operation could persist what
+/// this one has failed to persist.
 fn single_operations(comparison: &mut Comparison<'_>) -> Checked {
     let mut workload = comparison.begin("single operations", 0);
     let mut batch = workload.new_log(0, 12);
@@ -113,7 +118,8 @@ fn single_operations(comparison: &mut Comparison<'_>) -> Checked {
     Ok(())
 }
 
-/// Each batch replaces the log, a value and the snapshot by its version, so no read may find a gap or an older version.
+/// Reads while another thread writes. Each batch replaces the log, a value and the snapshot with
+/// its version number, so no read may find a gap or an older version.
 fn overlapping_reads(comparison: &mut Comparison<'_>) -> Checked {
     const STEP: &str = "reading during a write";
     const RECORDS: usize = 32;

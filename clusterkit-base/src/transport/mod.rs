@@ -1,4 +1,5 @@
-//! The RPC transport between members: [`Transport`] sends requests as bytes, [`PeerHandler`] handles them.
+//! The RPC transport between members: [`Transport`] sends requests as bytes, [`PeerHandler`]
+//! handles them.
 //!
 //! The HTTP implementation is in `clusterkit-http`, an in-process one is in `clusterkit-raft`.
 //! `RaftControlPlane` decodes and handles the Raft kinds. The embedding crate
@@ -116,7 +117,8 @@ macro_rules! rpc_kinds {
             /// Every kind.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// Returns the name of the kind on the wire. Over HTTP it is the last segment of the path.
+            /// Returns the name of the kind on the wire. Over HTTP it is the last segment of the
+            /// path.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self {
@@ -169,7 +171,8 @@ rpc_kinds! {
     Certificate = "certificate",
     /// A member requests the key of the cluster's CA.
     Authority = "authority",
-    /// Raft: the leader tells a member that its log lacks entries that it has acknowledged.
+    /// Raft: the leader tells a member that the member's log lacks entries that the member had
+    /// acknowledged.
     Reverted = "reverted",
 }
 
@@ -210,9 +213,9 @@ impl fmt::Display for RpcKind {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerError {
-    /// The receiver does not accept requests from this sender: it belongs to another cluster, uses another
-    /// wire version, was removed, or the request is for another member. Nothing was done; a retry does
-    /// not help.
+    /// The receiver does not accept requests from this sender: it belongs to another cluster, uses
+    /// another wire version, was removed, or the request is for another member. Nothing was done; a
+    /// retry does not help.
     #[error("refused: {reason}")]
     Refused {
         /// The mismatch, with both values.
@@ -258,7 +261,8 @@ pub enum TransportError {
         /// The error of the system.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The connection broke during the request or the response: the peer may have acted on the request.
+    /// The connection broke during the request or the response: the peer may have acted on the
+    /// request.
     #[error("connection to {peer} broke")]
     Interrupted {
         /// The receiver of the request.
@@ -306,7 +310,8 @@ impl TransportError {
         }
     }
 
-    /// Returns whether the peer certainly did nothing. Then a retry cannot carry out the request twice.
+    /// Returns whether the peer certainly did nothing. Then a retry cannot carry out the request
+    /// twice.
     #[must_use]
     pub const fn had_no_effect(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Refused { .. })

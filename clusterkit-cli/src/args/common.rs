@@ -10,7 +10,8 @@ use clusterkit_base::input;
 use crate::args::normalize::{Lenient, name};
 use crate::times::duration;
 
-/// The addresses tried without `--connect`: the default port, and the first nodes of `clusterkit dev`.
+/// The addresses tried without `--connect`: the default port, and the first nodes of
+/// `clusterkit dev`.
 pub(crate) const USUAL: [&str; 4] = [
     "127.0.0.1:8080",
     "127.0.0.1:28001",
@@ -21,8 +22,8 @@ pub(crate) const USUAL: [&str; 4] = [
 /// The global options.
 #[derive(Debug, Args)]
 pub(crate) struct Common {
-    /// Node addresses, separated by commas and tried in order. Default: 127.0.0.1:8080, or the cluster that `clusterkit
-    /// dev` runs.
+    /// Node addresses, separated by commas and tried in order. Default: 127.0.0.1:8080, or the
+    /// cluster that `clusterkit dev` runs.
     #[arg(
         long,
         global = true,
@@ -39,7 +40,8 @@ pub(crate) struct Common {
         default_value = "table"
     )]
     pub(crate) format: Format,
-    /// Timeout, such as `30s`. Default: 10 s per request, none with `--wait`, 60 s per step of a backup or restore.
+    /// Timeout, such as `30s`. Default: 10 s per request, none with `--wait`, 60 s per step of a
+    /// backup or restore.
     #[arg(long, global = true, value_parser = duration, value_name = "TIME")]
     pub(crate) timeout: Option<Duration>,
     /// File with a token, for a secured cluster. On a node's machine: DATA_DIR/operator.
@@ -51,7 +53,8 @@ pub(crate) struct Common {
         value_parser = input::path
     )]
     pub(crate) token_file: Option<PathBuf>,
-    /// Your name, recorded in cluster events. A secured cluster records the name of your token instead.
+    /// Your name, recorded in cluster events. A secured cluster records the name of your token
+    /// instead.
     #[arg(
         long,
         global = true,

@@ -49,7 +49,8 @@ pub(crate) enum Command {
     New(NewArgs),
     /// Run an application as a local cluster.
     Dev(DevArgs),
-    /// Run an application as its parent process. If it dies, its partitions fail over without waiting for the lease.
+    /// Run an application as its parent process. If it dies, its partitions fail over without
+    /// waiting for the lease.
     #[cfg(unix)]
     Run {
         /// The application and its arguments.
@@ -58,7 +59,8 @@ pub(crate) enum Command {
     },
     /// Show cluster health. Exits with 0 if it is healthy or moving, else with 10.
     Status(StatusArgs),
-    /// Check whether a node is ready to serve. Queries only the first node in `--connect`. Exits with 10 if not.
+    /// Check whether a node is ready to serve. Queries only the first node in `--connect`. Exits
+    /// with 10 if not.
     Ready {
         /// Wait until it is ready, or until `--timeout` expires.
         #[arg(long)]
@@ -67,7 +69,8 @@ pub(crate) enum Command {
         #[arg(long)]
         synced: bool,
     },
-    /// Wait until the cluster can spare the first node in `--connect`, and move its data away if waiting cannot achieve that.
+    /// Wait until the cluster can spare the first node in `--connect`, and move its data away if
+    /// waiting cannot achieve that.
     Prestop,
     /// Show status, nodes and operations until Ctrl-C.
     Watch,
@@ -100,8 +103,8 @@ pub(crate) enum Command {
         /// Wait until it is safe, or until `--timeout` expires.
         #[arg(long)]
         wait: bool,
-        /// Reserve the stop of one node for this long, or until it has restarted. Conflicting stops are refused
-        /// meanwhile.
+        /// Reserve the stop of one node for this long, or until it has restarted. Conflicting stops
+        /// are refused meanwhile.
         #[arg(long, value_name = "TIME", value_parser = duration)]
         reserve: Option<Duration>,
     },
@@ -137,7 +140,8 @@ pub(crate) enum Command {
     Remove(RemoveArgs),
     /// Recover from the permanent loss of quorum. Name the surviving nodes with --connect.
     Recover {
-        /// The permanently lost nodes. Name none if etcd, or most nodes, were restored from backups.
+        /// The permanently lost nodes. Name none if etcd, or most nodes, were restored from
+        /// backups.
         #[arg(value_parser = node_id())]
         lost: Vec<String>,
         /// Only show which data is lost.
@@ -176,10 +180,12 @@ pub(crate) enum Command {
         /// An empty or new directory on this machine.
         #[arg(value_parser = input::path)]
         dir: PathBuf,
-        /// Put the backup into a new directory in DIR, and then delete all but the newest COUNT backups of this cluster there.
+        /// Put the backup into a new directory in DIR, and then delete all but the newest COUNT
+        /// backups of this cluster there.
         #[arg(long, value_name = "COUNT", value_parser = Lenient(str::parse::<NonZeroUsize>))]
         keep: Option<NonZeroUsize>,
-        /// Accept a backup of only the settings and the custom data, because the application has its own storage.
+        /// Accept a backup of only the settings and the custom data, because the application has
+        /// its own storage.
         #[arg(long)]
         cluster_only: bool,
     },
@@ -191,7 +197,8 @@ pub(crate) enum Command {
         /// Delete the data that the cluster has, instead of refusing.
         #[arg(long)]
         overwrite: bool,
-        /// Pause the alarms of durable objects first, so that a drill calls no hook. `resume alarms` ends that.
+        /// Pause the alarms of durable objects first, so that a drill calls no hook.
+        /// `resume alarms` ends that.
         #[arg(long)]
         pause_alarms: bool,
     },
@@ -206,7 +213,8 @@ pub(crate) enum Command {
     /// Create, list and revoke the tokens of a secured cluster.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Rotate the certificate authority (CA) of a secured cluster, which signs the node certificates.
+    /// Rotate the certificate authority (CA) of a secured cluster, which signs the node
+    /// certificates.
     #[command(subcommand)]
     Authority(AuthorityCommand),
     /// Print a shell completion script.
@@ -507,7 +515,8 @@ pub(crate) enum AuthorityCommand {
         /// How long clients still trust the previous CA. Default: 30 days.
         #[arg(long, value_parser = duration, value_name = "TIME", conflicts_with = "distrust")]
         overlap: Option<Duration>,
-        /// Distrust the previous CA at once, because its key is compromised. Create new tokens afterwards.
+        /// Distrust the previous CA at once, because its key is compromised. Create new tokens
+        /// afterwards.
         #[arg(long)]
         distrust: bool,
     },
@@ -535,7 +544,8 @@ pub(crate) struct DevArgs {
     /// Directory for the nodes' data and logs. Without it, the data is deleted on exit.
     #[arg(long, value_name = "DIR", value_parser = input::path)]
     pub(crate) keep: Option<PathBuf>,
-    /// The application and its arguments. A Rust application must call `Options::from_env`; start any other through `clusterkit-agent`.
+    /// The application and its arguments. A Rust application must call `Options::from_env`; start
+    /// any other through `clusterkit-agent`.
     #[arg(required = true, last = true, value_name = "PROGRAM")]
     pub(crate) program: Vec<String>,
 }

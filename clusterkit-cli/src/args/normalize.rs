@@ -45,7 +45,8 @@ pub(crate) fn name() -> impl TypedValueParser<Value = String> {
     })
 }
 
-/// Returns the parser of the id of a node. It keeps quotes, which may be part of the id: the node resolves them.
+/// Returns the parser of a node id. It keeps quotes, because they may be part of the id. The node
+/// decides whether they are.
 pub(crate) fn node_id() -> impl TypedValueParser<Value = String> {
     clap::builder::StringValueParser::new().map(|text| text.trim().to_owned())
 }
@@ -65,7 +66,8 @@ pub(crate) fn without_unset_variables(command: Command) -> Command {
         .mut_subcommands(without_unset_variables)
 }
 
-/// Warns about likely misspellings of the variables of `command`. Other unknown variables may be meant for a node.
+/// Warns about likely misspellings of the variables of `command`. Other unknown variables may be
+/// meant for a node.
 pub(crate) fn warn_of_misspelt_variables(command: &Command) {
     let known = command
         .get_arguments()

@@ -1,4 +1,5 @@
-//! `backup`, `restore` and `verify`. `clusterkit-client` implements them; this file shows their progress and results.
+//! `backup`, `restore` and `verify`. `clusterkit-client` implements them; this file shows their
+//! progress and results.
 
 mod series;
 
@@ -58,12 +59,13 @@ pub(crate) async fn backup_in_series(
         )));
     }
     let directory = series::directory_at(place, times::now());
-    // Of two backups in the same second, only one may write the directory, or delete it.
+    // If two backups start in the same second, only one of them may write or delete the directory.
     series::claim(place, &directory).map_err(|error| {
         Failure::Refused(format!("cannot create {}: {error}", directory.display()))
     })?;
     if let Err(failure) = backup(cluster, &directory, cluster_only).await {
-        // It would take the space that the next attempt needs. If this fails too, the backup expires like any other.
+        // The failed backup would take the space that the next attempt needs. If deleting it fails
+        // too, it expires like any other backup.
         drop(std::fs::remove_dir_all(&directory));
         return Err(failure);
     }
@@ -112,7 +114,8 @@ pub(crate) async fn restore(
         Ok(_) | Err(BackupError::Unfinished(_) | BackupError::LastKeyMissing { .. })
     );
     if let Some(agents) = paused {
-        // A refused restore may have been aimed at a cluster that is in use.
+        // Resume the alarms if the restore was refused, because it may have been aimed at a cluster
+        // that is in use.
         let is_resumed = !has_begun && agents.resume().await.is_ok();
         if !is_resumed {
             tell("Alarms are paused until you run:  clusterkit resume alarms");

@@ -1,4 +1,5 @@
-//! The commands that change the cluster. Expensive ones show their cost first and ask for confirmation.
+//! The commands that change the cluster. Expensive ones show their cost first and ask for
+//! confirmation.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -210,7 +211,7 @@ pub(crate) async fn first_reason(cluster: &Cluster) -> String {
     first.map_or_default(reason)
 }
 
-/// Returns what the operation `id` waits for, nothing if it is not running.
+/// Returns what the operation `id` waits for, or an empty string if it is not running.
 async fn slowest(cluster: &Cluster, id: &str) -> String {
     let path = format!("/v1/operations/{}", escape(id));
     let found = cluster.get::<OperationDocument>(&path).await;
@@ -255,7 +256,8 @@ pub(crate) async fn recover(
     dry_run: bool,
     is_sure: bool,
 ) -> Result<Answer, Failure> {
-    // A recovery on a copy of etcd would make a second cluster beside that node.
+    // If a node still has a working etcd, a recovery on a copy of that etcd would create a second
+    // cluster beside the node.
     if let Some((node, plane)) = cluster.node_without_outage().await {
         return Err(Failure::Refused(format!(
             "the node at {node} has a working {plane}, and needs no recovery. If other nodes use \
@@ -404,7 +406,8 @@ async fn wait_until_empty(cluster: &Cluster, node: &str, leaves: bool) -> Result
                 )));
             }
             if held == 0 && !leaves {
-                // The node cannot be removed before the operation has ended. Its 404 ends the wait.
+                // The node cannot be removed before the operation has ended. The wait ends when the
+                // request for the operation returns 404.
                 let path = format!("/v1/operations/{}", escape(&operation));
                 let found = cluster.get::<OperationDocument>(&path).await?.read;
                 return Ok(Some(format!(
@@ -468,7 +471,7 @@ pub(crate) async fn reserve_stop(
             Some(risks) => Ok(Some(risks.to_owned())),
             None => Err(Failure::Refused(text)),
         },
-        // A reservation may be repeated.
+        // A reservation is safe to retry after an unknown outcome.
         Err(Failure::Unknown(text)) => Err(Failure::Unreachable(text)),
         // `wait_while` would treat this as completion.
         Err(Failure::Missing(text)) => Err(Failure::Refused(text)),

@@ -59,7 +59,8 @@ pub(crate) async fn config(
     .await
 }
 
-/// Leaves out the keyword `none`, and refuses a list whose commas are missing, unless a node has such a zone.
+/// Returns the `typed` zones without the keyword `none`, and rejects an entry that looks like a
+/// list without commas. Neither rule applies to a zone that a node really has.
 fn check_zones<'a>(
     typed: impl IntoIterator<Item = &'a str>,
     known: &[&str],

@@ -44,7 +44,7 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
         DataCommand::Get { key } => {
             let path = format!("{}?consistent=true", path(&key));
             let found = cluster.send(Method::Get, &path, |request| request).await?;
-            // First, because the value may end without a new line.
+            // The revision is printed first, because the value may end without a newline.
             tell(format_args!(
                 "revision {}",
                 found.header(REVISION).unwrap_or("unknown")
@@ -82,7 +82,7 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
 
 /// Returns the argument `value`, the content of `file`, or standard input.
 pub(crate) fn read_value(value: Option<String>, file: Option<PathBuf>) -> Result<Vec<u8>, Failure> {
-    // The limit of objects is the same.
+    // The values of objects have the same size limit.
     let max_bytes = DATA_VALUE_MAX_BYTES;
     let read = match (value, file) {
         (Some(value), _) => Ok(value.into_bytes()),
@@ -91,7 +91,7 @@ pub(crate) fn read_value(value: Option<String>, file: Option<PathBuf>) -> Result
     };
     read.map_err(|error| {
         let text = format!("cannot read the value: {error}");
-        // The exit code is that of a node's refusal.
+        // A value that is too large gets the same exit code as if a node had refused it.
         if error.kind() == ErrorKind::FileTooLarge {
             Failure::Refused(text)
         } else {
@@ -100,7 +100,8 @@ pub(crate) fn read_value(value: Option<String>, file: Option<PathBuf>) -> Result
     })
 }
 
-/// Writes `value` to standard output: as JSON if that is the format, as text to a terminal, and otherwise unchanged.
+/// Writes `value` to standard output: as JSON if that is the format, as text to a terminal, and
+/// otherwise unchanged.
 pub(crate) fn write_value(value: &[u8]) {
     let is_terminal = std::io::stdout().is_terminal();
     if is_json() {
@@ -119,7 +120,7 @@ pub(crate) fn write_value(value: &[u8]) {
     }
 }
 
-/// Prints a token that no cluster knows yet: nodes that start with it bootstrap one.
+/// Prints a token that no cluster knows yet. Nodes that start with it bootstrap a new cluster.
 pub(crate) fn generate_token() -> Result<Answer, Failure> {
     let token =
         Token::generate(Grant::Join).map_err(|error| Failure::Refused(error.to_string()))?;

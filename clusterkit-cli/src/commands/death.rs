@@ -1,6 +1,8 @@
-//! Tells a cluster that the process of a node is dead, so that its failover does not wait for the lease.
+//! Tells a cluster that the process of a node is dead, so that its failover does not wait for the
+//! lease.
 //!
-//! `run` and `dev` call this. The lock of the data directory is the proof: see `clusterkit_core::lease`.
+//! `run` and `dev` call this. The lock of the data directory is the proof: see
+//! `clusterkit_core::lease`.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
@@ -12,15 +14,17 @@ use clusterkit_core::lease::{LockId, ProcessRecord};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-/// How often, and how many times, the lock is tried: a wrapper script may exit a moment before the application.
+/// The interval and the number of the attempts to take the lock. A wrapper script may exit a moment
+/// before the application does.
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 const LOCK_TRIES: usize = 50;
 
 /// The longest that an unresponsive member delays the caller.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Sends the death notice in `directory` to the members that may lead, if the lock proves it. Otherwise, and if no
-/// member accepts it, the cluster waits for the lease.
+/// Sends the death notice in `directory` to the members that may lead, if the lock proves that the
+/// process is dead. Without that proof, or if no member accepts the notice, the cluster waits for
+/// the lease to expire.
 pub(super) async fn report(directory: &Path) {
     let Some((record, held)) = read_under_lock(directory).await else {
         return;
@@ -28,7 +32,7 @@ pub(super) async fn report(directory: &Path) {
     let Some(notice) = record.prove_death(&held) else {
         return;
     };
-    // The notice is signed and no longer a secret, so a secured node takes it without TLS.
+    // The notice is signed and no longer a secret, so a secured node accepts it without TLS.
     let client = HttpClient::default();
     let request = || HttpRequest::post("/peer/v1/death").json_body(notice);
     let send = |peer| client.send(peer, request().timeout(TIMEOUT));
@@ -41,13 +45,14 @@ pub(super) fn is_locked(directory: &Path) -> bool {
     lock.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
-/// Acquires the lock, reads the record, and releases the lock for the next process. Returns the record and the
-/// identity of the lock.
+/// Acquires the lock, reads the record, and releases the lock for the next process. Returns the
+/// record and the identity of the lock.
 async fn read_under_lock(directory: &Path) -> Option<(ProcessRecord, LockId)> {
     let boot = std::fs::read_to_string(LockId::BOOT_ID_PATH).ok()?;
     let lock = File::open(directory.join(ProcessRecord::LOCK_FILE)).ok()?;
     for _ in 0..LOCK_TRIES {
-        // A node's lock is exclusive. On NFS, only a shared one works on a file that is open for reading.
+        // A node's lock is exclusive, so a shared lock conflicts with it. On NFS, only a shared
+        // lock works on a file that is open for reading.
         match lock.try_lock_shared() {
             Ok(()) => {
                 let file = lock.metadata().ok()?;

@@ -95,8 +95,8 @@ pub(crate) fn headline(status: &StatusDocument) -> String {
     )
 }
 
-/// Returns the cluster status with the figures behind it, and one line for each further problem. With `is_wide`, each
-/// finding gets a line.
+/// Returns the cluster status with the figures behind it, and one line for each further problem.
+/// With `is_wide`, each finding gets a line.
 fn describe(status: &StatusDocument, is_wide: bool) -> String {
     let mut text = headline(status);
     let mut findings = status.findings.iter();
@@ -487,7 +487,8 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
             .map_err(|limit| Failure::Usage(format!("standard input must be {limit}")))?;
         for line in keys.lines().take_while(|_| !is_closed()) {
             let key = read(line)?;
-            // Only the nodes have the function of a custom hash.
+            // With a custom hash, a node must be asked, because only the nodes have the hash
+            // function.
             let found = if topology.can_locate() {
                 LocateDocument::new(&topology, topology.partition(&key))
             } else {
@@ -588,14 +589,15 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
                 .split(|character: char| character.is_whitespace() || ",:;".contains(character));
             words.any(|word| canonical_name(word) == canonical_name(node))
         };
-        // One plan causes many of these. After a failure, the text says more.
+        // One plan causes many of these events, so they are hidden by default. After a failure, the
+        // event's text says more, and it is shown.
         let is_detail = kind == Some("partitions_changed") && event.text.ends_with(" changed");
         (kinds.is_empty() && !is_detail || kinds.iter().any(is_kind))
             && args.since.is_none_or(is_recent)
             && args.node.as_ref().is_none_or(names)
     };
     let is_filtered = !args.kinds.is_empty() || args.since.is_some() || args.node.is_some();
-    // Without a filter, the newest ones are enough.
+    // Without a filter, the newest events are enough.
     let mut path = String::from(if is_filtered {
         "/v1/events?limit=1000"
     } else {
@@ -640,7 +642,8 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
             }
             Err(failure) => return Err(failure),
         };
-        // A stream ends when its node stops, or loses the quorum. The next stream resumes after the last event.
+        // A stream ends when its node stops, or loses the quorum. The next stream resumes after the
+        // last event.
         while let Ok(Some(event)) = stream.next().await {
             if event.kind == "expired" {
                 after = skip_expired(cluster).await?;
@@ -701,7 +704,7 @@ pub(crate) async fn operations(
     Ok(Answer::Yes)
 }
 
-/// Lists operations. Those of single partitions are only counted, unless `is_wide`.
+/// Lists operations. Operations on single partitions are only counted, unless `is_wide` is set.
 fn operations_table<'a>(
     operations: impl Iterator<Item = &'a OperationDocument>,
     is_wide: bool,
@@ -738,7 +741,8 @@ fn operations_table<'a>(
 
 pub(crate) async fn pauses(cluster: &Cluster) -> Result<Answer, Failure> {
     let found: Document<PausesDocument> = cluster.get("/v1/pauses").await?;
-    // The role `read` may not see custom data. The status shows that pause too.
+    // Ignore a failure, because the role `read` may not see the custom data that records this
+    // pause. The status shows the pause too.
     let alarms = super::objects::alarm_pause(cluster)
         .await
         .unwrap_or_default();

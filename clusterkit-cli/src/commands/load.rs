@@ -1,4 +1,5 @@
-//! The commands about load: `load` shows it, `balance` sets the balancer, and `move` moves one partition.
+//! The commands about load: `load` shows it, `balance` sets the balancer, and `move` moves one
+//! partition.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -24,15 +25,16 @@ use crate::failure::{Answer, Failure};
 use crate::output::{is_closed, say, say_json, table, tell, warn};
 use crate::times::local;
 
-/// How often `--watch` asks.
+/// How often `--watch` polls.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of steps below the nodes.
+/// The number of balancing steps that are shown below the table of nodes.
 const STEPS_SHOWN: usize = 5;
 
 const BALANCING: &str = "/v1/load/balancing";
 
-/// The settings of the balancer, whose words a later node may add to.
+/// The settings of the balancer. The mode and the measure are strings, because a later release of
+/// the node may add values.
 #[derive(Deserialize)]
 struct Settings {
     mode: String,
@@ -299,7 +301,8 @@ pub(crate) async fn move_partition(cluster: &Cluster, args: &MoveArgs) -> Result
     Ok(Answer::Yes)
 }
 
-/// A plan also ends when a failure has replaced it.
+/// Checks that the partition has really moved. A plan also ends when a failure has replaced it with
+/// another plan.
 async fn check_moved(cluster: &Cluster, args: &MoveArgs) -> Result<(), Failure> {
     let topology = topology(cluster).await?.1;
     let partition = PartitionId(args.partition);

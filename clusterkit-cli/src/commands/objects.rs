@@ -1,4 +1,4 @@
-//! The commands for the durable objects of `clusterkit-agent`, and for the pause of their alarms.
+//! The commands for the durable objects of `clusterkit-agent`, and for pausing their alarms.
 
 use std::path::PathBuf;
 
@@ -54,7 +54,7 @@ pub(crate) async fn objects(cluster: &Cluster, command: ObjectsCommand) -> Resul
             let found = agents
                 .send(Method::Get, &path("objects", &object), |request| request)
                 .await?;
-            // First, because the value may end without a new line.
+            // The version is printed first, because the value may end without a newline.
             tell(format_args!("version {}", version(&found)));
             write_value(found.body());
         }
@@ -84,7 +84,7 @@ pub(crate) async fn objects(cluster: &Cluster, command: ObjectsCommand) -> Resul
         }
         ObjectsCommand::Delete { object, if_version } => {
             let path = path("objects", &object);
-            // The deletion of a mistyped key would succeed.
+            // Check that the object exists, because deleting a mistyped key would succeed silently.
             agents.send(Method::Get, &path, |request| request).await?;
             agents
                 .send(Method::Delete, &path, |request| {
@@ -139,7 +139,8 @@ pub(crate) async fn alarm_pause(cluster: &Cluster) -> Result<Option<String>, Fai
     custom_data(cluster, ALARMS_PAUSED_KEY).await
 }
 
-/// A cluster that is known to consist of agents. Another application would get their paths as its own requests.
+/// A cluster that is known to consist of agents. In any other cluster, requests for the agent's
+/// paths would reach the application as ordinary requests.
 pub(crate) struct Agents<'a>(&'a Cluster);
 
 impl<'a> Agents<'a> {
@@ -258,7 +259,8 @@ fn row(object: Listed) -> Vec<String> {
     ]
 }
 
-/// Returns the argument `value` unchanged, or the text of `file` or of standard input, if it is JSON.
+/// Returns the argument `value` unchanged, or the text of `file` or of standard input, if it is
+/// JSON.
 fn read_json(value: Option<String>, file: Option<PathBuf>) -> Result<String, Failure> {
     let source = match (&value, &file) {
         (Some(_), _) => String::from("the value"),

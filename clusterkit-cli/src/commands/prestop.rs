@@ -1,4 +1,5 @@
-//! `clusterkit prestop`: asks one node to prepare its stop, until it may stop. The node decides what that takes.
+//! `clusterkit prestop`: asks one node to prepare for its shutdown, and waits until it may stop.
+//! The node decides which steps are needed.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::failure::{Answer, Failure};
 use crate::output::{say, say_json, tell};
 use crate::workload::Workload;
 
-/// Kubernetes takes a pod out of its Services while `preStop` runs. Until then, new connections arrive.
+/// The time that Kubernetes is given to take the pod out of its Services, which it does while
+/// `preStop` runs. Until then, new connections keep arriving.
 const DEREGISTRATION_TIME: Duration = Duration::from_secs(2);
 
 /// How often the workload is read again during a long stop.
@@ -27,7 +29,8 @@ pub(crate) async fn prestop(cluster: &Cluster) -> Result<Answer, Failure> {
     let deregistered = tokio::time::sleep(DEREGISTRATION_TIME);
     cluster.select_first();
     if Workload::configured().is_some() {
-        // Kubernetes drops a terminating pod by itself, and a node that leaves could end its process before that.
+        // Kubernetes takes a terminating pod out of its Services by itself. Wait for that first,
+        // because a node that leaves the cluster could end its process earlier.
         tokio::time::sleep(DEREGISTRATION_TIME).await;
     }
     let query = RefCell::new(desired_size(cluster).await);
@@ -61,7 +64,8 @@ pub(crate) async fn prestop(cluster: &Cluster) -> Result<Answer, Failure> {
     Ok(Answer::Yes)
 }
 
-/// Returns the query that tells the node the desired size of its workload. Without one, the node guesses.
+/// Returns the query string that tells the node the desired size of its workload. Without a query
+/// string, the node guesses.
 async fn desired_size(cluster: &Cluster) -> Option<String> {
     let name = Workload::configured()?;
     let read = Workload::read(&name).await.inspect_err(|error| {
@@ -91,7 +95,7 @@ async fn step(cluster: &Cluster, path: &str) -> Result<Option<String>, Failure> 
         .await
     {
         Ok(response) => Ok(response.read.waits_for),
-        // The request may be repeated.
+        // The request is safe to retry after an unknown outcome.
         Err(Failure::Unknown(text)) => Ok(Some(text)),
         Err(failure) => Err(failure),
     }

@@ -1,9 +1,12 @@
-//! `clusterkit run`: runs an application as its parent process, and reports the death of its node to the cluster at once.
+//! `clusterkit run`: runs an application as its parent process, and reports the death of its node
+//! to the cluster at once.
 //!
-//! It is also a container's init process, like tini: it forwards signals, reaps orphans, and exits as the application
-//! did. If the application is a script that exits before its node, the node takes its place.
+//! It is also a container's init process, like tini: it forwards signals, reaps orphans, and exits
+//! as the application did. If the application is a script that exits before its node, the node is
+//! supervised in its place.
 //!
-//! `signals` receives and forwards, `tree` finds processes and their data directories, and `death` sends the report.
+//! The module `signals` receives and forwards signals, `tree` finds processes and their data
+//! directories, and `death` sends the report.
 
 mod signals;
 mod tree;
@@ -25,17 +28,20 @@ use crate::failure::{Answer, Failure};
 use crate::output::{tell, warn};
 use tree::OpenLock;
 
-/// The shortest and the longest backoff between searches of the application's open files, until it has opened a data
-/// directory.
+/// The shortest and the longest backoff between searches of the application's open files, until it
+/// has opened a data directory.
 const SEARCH_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
-/// How often a node is checked whose exit sends no SIGCHLD, because a script is its parent.
+/// How often a node is polled if its parent is a script, so that its exit sends this process no
+/// SIGCHLD.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// For how many polls a process that a script has left behind may still turn out to be a node: 2 s.
+/// The number of polls (2 s in total) during which a process that a script has left behind may
+/// still turn out to be a node.
 const STARTUP_POLLS: u32 = 80;
 
-/// The exit codes of shells: for a program that cannot be executed or does not exist, and, plus N, after signal N.
+/// The exit codes that shells use: for a program that cannot be executed, for one that does not
+/// exist, and the base to which N is added after signal N.
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 const SIGNALLED: i32 = 128;
@@ -44,7 +50,7 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
     let (name, args) = program
         .split_first()
         .ok_or_else(|| Failure::Usage(String::from("give the program after `--`")))?;
-    // Before the application starts: it may exit at once.
+    // Listen for signals before the application starts, because it may exit at once.
     let mut signals = signals::listen()
         .map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))?;
     let mut supervisor = Supervisor {
@@ -108,15 +114,16 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
 struct Supervisor {
     /// The children that get the signals. When none is left, the supervisor exits.
     supervised: Vec<Pid>,
-    /// The children from before an `exec`, which are not the application's.
+    /// The children that this process inherited across an `exec`. They are not the application's.
     inherited: Vec<Pid>,
     /// The numbers of the signals that were forwarded.
     forwarded: BTreeSet<i32>,
     /// The lock files that the application has open.
     locks: Vec<OpenLock>,
-    /// Every data directory that it has had open.
+    /// Every data directory that the application has had open.
     directories: BTreeSet<PathBuf>,
-    /// Set while the supervised processes were left behind by a script, and none is known to be a node: the polls left.
+    /// The number of startup polls left. It is set while the supervised processes are leftovers of
+    /// a script, and none of them is known to be a node.
     startup_polls: Option<u32>,
     code: Option<i32>,
 }
@@ -130,7 +137,8 @@ impl Supervisor {
         }
     }
 
-    /// Reaps all children that have exited, among them orphans. Returns whether one was supervised.
+    /// Reaps all children that have exited, including orphans. Returns whether any of them was
+    /// supervised.
     fn reap(&mut self) -> bool {
         let mut has_changed = false;
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
@@ -153,15 +161,17 @@ impl Supervisor {
         }
         let mut orphans = self.children();
         orphans.retain(|orphan| !self.supervised.contains(orphan));
-        // A shell without a trap dies of the signal that was meant for its node. One with a trap has passed it on
-        // itself, and a second SIGTERM would abort the graceful shutdown.
+        // A shell without a trap dies of the signal that was meant for its node, so the node must
+        // be sent that signal. A shell with a trap has forwarded it already, and a second SIGTERM
+        // would abort the graceful shutdown.
         let unhandled = signal
             .filter(|number| self.forwarded.contains(number))
             .and_then(signals::from_raw);
         self.search();
         let is_node = |process: Pid| !tree::open_locks(process).is_empty();
         if orphans.iter().copied().any(is_node) {
-            // The others may serve the node until it has stopped, as `tee` does.
+            // Only the nodes get the signal, because the other orphans, such as `tee`, may be
+            // needed until the node has stopped.
             orphans.retain(|orphan| is_node(*orphan));
         }
         for orphan in orphans {
@@ -192,7 +202,8 @@ impl Supervisor {
             || !self.locks.iter().all(is_supervised)
     }
 
-    /// Reports a node that has died under its script, and looks for one that has started.
+    /// Reports the death of a node whose parent is a script, and looks for a node that has just
+    /// started.
     async fn poll(&mut self) {
         for lock in std::mem::take(&mut self.locks) {
             if lock.is_open() {
@@ -246,13 +257,14 @@ impl Supervisor {
         let mut children = tree::children(getpid());
         children
             .retain(|child| !self.inherited.contains(child) && !self.supervised.contains(child));
-        // The kernel may not list children.
+        // The supervised children are added explicitly, because the kernel may not list children.
         children.extend(&self.supervised);
         children
     }
 }
 
-/// Returns the data directory that the variables name, for an application whose open files this process may not list.
+/// Returns the data directory that the variables name, for an application whose open files this
+/// process may not list.
 fn directory_from_env() -> Option<PathBuf> {
     let value = |name: &str| {
         std::env::var(name)

@@ -1,4 +1,5 @@
-//! One local cluster, from its first line to its end.
+//! Tests that run a local cluster with `clusterkit dev`, from its first line of output to its
+//! shutdown.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +13,7 @@ use serde_json::Value;
 
 use crate::guide::check_sample;
 
-/// How long a line may take. Other tests run beside this one.
+/// How long to wait for a line of output. It is generous because other tests run in parallel.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn program() -> &'static str {
@@ -32,7 +33,8 @@ pub(crate) fn example(name: &str) -> PathBuf {
     example
 }
 
-/// Polls until `condition` holds. It must be one that lasts: a poll can miss a state that passes.
+/// Polls until `condition` holds. The condition must be a lasting one, because polling can miss a
+/// transient state.
 fn eventually(what: &str, condition: impl Fn() -> bool) {
     let polling = async {
         let mut ticks = tokio::time::interval(Duration::from_millis(50));
@@ -78,7 +80,7 @@ impl Dev {
         token: Option<&str>,
         program_args: &[&str],
     ) -> Self {
-        // Each test has ports of its own. Tests of other crates use those from 20000 on.
+        // Each test has its own ports. The tests of other crates use the ports from 20000 on.
         let bases = (0..6).map(|step| 11_000 + turn * 600 + step * 100);
         let is_free = |base: &u16| {
             let mut ports = (1..=nodes + 1).flat_map(|node| [base + node, base + 50 + node]);
@@ -163,7 +165,8 @@ impl Dev {
         String::from_utf8(self.run(args).stdout).unwrap()
     }
 
-    /// Waits until the cluster has nothing left to do. It is also healthy between two steps of its work.
+    /// Waits until the cluster has nothing left to do. Waiting for `healthy` is not enough, because
+    /// the cluster is also healthy between two steps of its work.
     fn wait_settled(&self) {
         eventually("the cluster is settled", || {
             let mut stream = TcpStream::connect(self.address(1)).unwrap();
@@ -175,7 +178,8 @@ impl Dev {
         });
     }
 
-    /// Asks repeatedly, because a completion gives up after a moment, which a busy machine may exceed.
+    /// Returns whether a completion offers `node-2`. It retries, because a completion has a short
+    /// timeout that a busy machine may exceed.
     fn completes_node_2(&self, token: Option<&Path>) -> bool {
         (0..50).any(|_| self.completed(token).contains("node-2"))
     }
@@ -195,7 +199,7 @@ impl Dev {
         String::from_utf8(offered.stdout).unwrap()
     }
 
-    /// Runs a command that succeeds with the exit code `code`, and returns what it printed.
+    /// Runs a command, asserts that its exit code is `code`, and returns what it printed.
     pub(crate) fn ask(&self, code: i32, args: &[&str]) -> String {
         let output = self.run(args);
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
@@ -243,7 +247,7 @@ fn a_local_cluster_starts_loses_a_node_and_gets_it_back() {
     dev.wait_settled();
     assert_eq!(dev.ask(0, &["nodes"]).lines().count(), 5);
 
-    // A signal ends it while it waits for input.
+    // A signal stops `dev` while it waits for input.
     let kill = format!("kill {}", dev.child.id());
     let sent = Command::new("sh").args(["-c", &kill]).status();
     assert!(sent.unwrap().success());
@@ -271,7 +275,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     wait_for_voters(|| dev.printed(&["status"]));
     dev.wait_settled();
 
-    // Questions.
+    // The read-only commands.
     let located = dev.ask(0, &["locate", "user:14"]);
     assert!(
         located.contains("is in partition") && located.contains("primary"),
@@ -335,7 +339,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     dev.ask(0, &["data", "delete", "limits"]);
     dev.ask(1, &["data", "get", "limits"]);
 
-    // A preview changes nothing, and what moves much needs a yes.
+    // A preview changes nothing, and a change that moves much data needs confirmation.
     let preview = dev.ask(0, &["handover", "node-1", "--dry-run"]);
     assert!(preview.contains("change their primary"), "{preview}");
     let row = |text: &str| {
@@ -376,7 +380,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     assert!(dev.ask(0, &["pauses"]).contains("peak hours"));
     dev.ask(0, &["resume", "balance"]);
 
-    // A wait that ends early says what is left.
+    // A wait that times out reports the remaining work.
     dev.ask(0, &["pause", "drain"]);
     let drain = ["drain", "node-3", "--yes", "--wait"];
     let waits = dev.ask(11, &[&drain[..], &["--timeout", "1s"]].concat());
@@ -479,7 +483,7 @@ fn the_last_node_goes_on_without_a_lost_majority() {
         ask(0, &[&recover[..], &["--yes"]].concat()).contains("The process of node-1 still runs")
     );
 
-    // They return after all: the order does not count any more.
+    // The lost nodes return after all, so the recovery order is dropped.
     let healthy = ["status", "--wait", "healthy", "--timeout", "60s"];
     dev.tell("s 2");
     dev.tell("s 3");
@@ -509,7 +513,7 @@ fn the_last_node_goes_on_without_a_lost_majority() {
     assert!(!nodes.contains("node-2"), "{nodes}");
 }
 
-/// Three of five nodes are destroyed, and with them all copies of some partitions.
+/// Three of five nodes are destroyed, and with them all replicas of some partitions.
 #[test]
 fn an_operator_learns_what_is_lost_with_a_majority() {
     let mut dev = Dev::start(3, 5, &[], None);
@@ -564,7 +568,7 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
         "{nodes}"
     );
     assert!(ask(0, &["partitions", "--short"]).contains("No matching partitions"));
-    // One event tells of all of them.
+    // A single event reports all lost partitions.
     let event = ask(
         0,
         &["events", "--type", "partition_lost", "--format", "json"],

@@ -1,5 +1,5 @@
-//! Runs the commands of some pages of the guide in order, and compares their output with the page. `BLESS=1` updates
-//! the page.
+//! Runs the commands of some pages of the guide in order, and compares their output with the page.
+//! `BLESS=1` updates the page.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use crate::dev::{Dev, program, wait_for_voters};
 
 /// How many lines of a long output the page shows.
 const SHOWN: usize = 6;
-/// Other tests run these, most with [`check_sample`]: they never exit, write files, or need a special cluster.
+/// The commands that other tests run, mostly with [`check_sample`], because they never exit, write
+/// files, or need a special cluster.
 const ELSEWHERE: [&str; 9] = [
     "clusterkit new ",
     "clusterkit dev ",
@@ -73,7 +74,8 @@ fn compare(page_name: &str) {
     }
 }
 
-/// Fails if `actual` has not the shape of the sample in `docs/guides/operations/cli.md` that begins with `first`.
+/// Fails unless `actual` has the shape of the sample in `docs/guides/operations/cli.md` that begins
+/// with `first`.
 pub(crate) fn check_sample(first: &str, actual: &str) {
     let page = std::fs::read_to_string("../docs/guides/operations/cli.md").unwrap();
     let from = page.find(first).unwrap();
@@ -127,7 +129,7 @@ fn run(dev: &Dev, command: &str) -> String {
     let actual: Vec<&str> = if results.ends_with('\n') {
         results.lines().chain(words).collect()
     } else {
-        // A value as it is comes last, because it may end without a new line.
+        // A raw value is printed last, because it may end without a newline.
         words.chain(results.lines()).collect()
     };
     actual.join("\n")

@@ -1,4 +1,5 @@
-//! Runs the command `clusterkit` as a user does: `dev` with real processes, and the other commands against them.
+//! Runs the command `clusterkit` as a user does: `dev` with real processes, and the other commands
+//! against them.
 #![allow(
     clippy::unwrap_used,
     reason = "a test stops at the first thing that is wrong"

@@ -1,4 +1,5 @@
-//! `clusterkit new`, and the service that it writes. The module `template` runs that service's own test.
+//! `clusterkit new`, and the service that it writes. The module `template` runs that service's own
+//! test.
 
 use std::fs;
 use std::path::Path;
@@ -21,7 +22,8 @@ fn new(program: impl AsRef<Path>, dir: &Path, args: &[&str], code: i32) -> Strin
     printed
 }
 
-/// Returns the name of the package in `dir`, and its dependency on `clusterkit-replica`, as Cargo reads them.
+/// Returns the name of the package in `dir`, and its dependency on `clusterkit-replica`, as Cargo
+/// reads them.
 fn package(dir: &Path) -> (Value, Value) {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
@@ -86,7 +88,8 @@ fn a_new_package_depends_on_the_clone_or_the_url_that_it_is_given() {
     assert!(read("Cargo.toml").contains("\nclusterkit-sqlite = { path = "));
 }
 
-/// Returns the dependency on `clusterkit-replica` that a command writes which `cargo install` has fetched from `source`.
+/// Returns the dependency on `clusterkit-replica` that `clusterkit new` writes if `cargo install`
+/// has fetched the command from `source`.
 fn dependency_when_installed_from(source: &str) -> Value {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let installed = root.path().join("bin/clusterkit");

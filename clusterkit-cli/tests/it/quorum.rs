@@ -1,4 +1,5 @@
-//! Of the nodes that `--connect` names, the command believes one that has a quorum.
+//! Among the nodes that `--connect` names, the command prefers the response of a node that has a
+//! quorum.
 
 use std::process::Command;
 use std::time::Duration;
@@ -39,7 +40,7 @@ async fn a_node_without_a_quorum_is_the_last_choice() {
             .await
             .unwrap();
     }
-    // It stands in for the side of a network partition that has the quorum.
+    // This node stands in for the side of a network partition that has the quorum.
     let (serving, _directory) = start("node-4", None).await;
 
     let run = |connect: &str, arguments: &str| {

@@ -1,7 +1,7 @@
 //! `clusterkit run`, and the failover after `kill -9` with and without it.
 //!
-//! The lease outlasts every test, so a failover that completes has not waited for it. The victim is this same test
-//! program in another process; it sets its data directory in code.
+//! The lease outlasts every test, so a failover that completes has not waited for it. The victim is
+//! this same test program in another process; it sets its data directory in code.
 
 #[path = "../../../tests/child_process.rs"]
 mod child_process;
@@ -78,7 +78,8 @@ impl Setup {
         ClusterKit::start(options).await.unwrap()
     }
 
-    /// Starts the victim, under `clusterkit run` if `is_supervised`. It ends with its standard input.
+    /// Starts the victim, under `clusterkit run` if `is_supervised`. The victim exits when its
+    /// standard input closes.
     fn spawn_victim(&self, is_supervised: bool) -> ChildProcess {
         let this = std::env::current_exe().unwrap();
         let mut command = Command::new(&this);
@@ -103,7 +104,7 @@ impl Setup {
         std::fs::read_to_string(self.directory.join(name)).unwrap_or_default()
     }
 
-    /// Returns the file that the victim's process creates when it first has a token.
+    /// Returns the file that the victim's process creates when it first has an ownership token.
     fn token_file(&self, pid: u32) -> PathBuf {
         self.directory.join(format!("token of {pid}"))
     }
@@ -177,7 +178,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Kills the victim, calls `then`, and waits for the event that promotes a survivor. Returns the victim's partitions.
+    /// Kills the victim, calls `then`, and waits for the event that promotes a survivor. Returns
+    /// the victim's partitions.
     async fn fails_over(
         &mut self,
         then: impl FnOnce(&mut Self),
@@ -255,7 +257,8 @@ async fn a_restarted_node_ends_the_lease_of_its_predecessor() {
         cluster.victim = cluster.setup.spawn_victim(false);
     };
     cluster.fails_over(restart).await;
-    // The survivors keep the partitions only for a moment. No token is issued while the old lease may be valid.
+    // The survivors keep the partitions only for a moment. No token is issued while the old lease
+    // may be valid.
     let recorded = cluster.setup.token_file(cluster.victim.id());
     wait_until("the new process has had a token", || recorded.exists()).await;
 }
@@ -342,7 +345,8 @@ struct Script {
 }
 
 impl Script {
-    /// `$NODE` is a script that opens a lock file as a node does. It prints its signals, and exits with 7 after SIGTERM.
+    /// `$NODE` is a script that opens a lock file as a node does. It prints its signals, and exits
+    /// with 7 after SIGTERM.
     fn start(script: &str) -> Self {
         let node = "exec 8>clusterkit.lock; trap 'echo usr1' USR1; trap 'exit 7' TERM; echo \
                     ready; while [ -e clusterkit.lock ]; do sleep 0.05; done";
@@ -430,7 +434,7 @@ fn a_node_that_its_script_leaves_behind_is_supervised() {
 
 #[test]
 fn a_process_that_is_no_node_does_not_hold_up_the_exit() {
-    // `cat` ends with the test's pipe.
+    // `cat` exits when the test closes its pipe.
     let mut script = Script::start("exec 3<&0; cat <&3 & exit 3");
     let _input = script.run.stdin.take();
     assert_eq!(script.run.wait().unwrap().code(), Some(3));
@@ -455,7 +459,8 @@ fn a_program_that_cannot_start_is_named_and_has_the_exit_code_of_a_shell() {
 
 #[tokio::test]
 async fn a_child_that_the_supervisor_did_not_start_is_reaped() {
-    // After `exec`, the supervisor is the parent of the shell's background job, as an init process is of an orphan.
+    // After `exec`, the supervisor is the parent of the shell's background job, as an init process
+    // is of an orphan.
     let script = r#"sleep 600 & echo $!; exec "$0" run -- sh -c 'echo ready; read line'"#;
     let mut shell = Command::new("sh");
     let shell = shell.args(["-c", script, program()]);
@@ -464,7 +469,7 @@ async fn a_child_that_the_supervisor_did_not_start_is_reaped() {
     let orphan = Pid::from_raw(lines.next().unwrap().unwrap().parse().unwrap());
     assert_eq!(lines.next().unwrap().unwrap(), "ready");
     kill(orphan, Signal::SIGKILL).unwrap();
-    // A zombie still takes signals.
+    // Signalling a zombie still succeeds, so an error proves that the orphan was reaped.
     wait_until("the orphan is reaped", || kill(orphan, None).is_err()).await;
     assert_eq!(run.try_wait().unwrap(), None);
 }

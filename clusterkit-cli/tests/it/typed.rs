@@ -15,7 +15,8 @@ async fn start(dir: &Path, change: impl FnOnce(Options) -> Options) -> ClusterKi
     node
 }
 
-/// Runs the command with `args`, which `|` separates. Checks its exit code, and that it prints `expected`.
+/// Runs the command with `args`, which `|` separates. Checks its exit code, and that it prints
+/// `expected`.
 fn check(node: &ClusterKit, variables: &[(&str, &str)], args: &str, code: i32, expected: &str) {
     let output = Command::new(program())
         .args(args.split('|'))

@@ -1,4 +1,5 @@
-//! Takes a backup: the manifest, the custom data, and a snapshot of each partition. `restore` is the other direction.
+//! Takes a backup: the manifest, the custom data, and a snapshot of each partition. `restore` is
+//! the other direction.
 
 use std::path::Path;
 
@@ -17,7 +18,7 @@ pub(super) async fn create(
     cluster_only: bool,
     tracker: &Tracker,
 ) -> Result<BackupSummary, BackupError> {
-    // First, so that a wrong address or token leaves no files.
+    // The manifest is fetched first, so that a wrong address or token leaves no files behind.
     let (manifest, manifest_file) = nodes.manifest().await?;
     if !manifest.replicated && !cluster_only {
         return Err(BackupError::NoApplicationData);
@@ -44,7 +45,8 @@ pub(super) async fn create(
         tracker.add_partition();
     }
     files::seal(directory, &checksums).await?;
-    // The backup is complete without it. A failure shows as an overdue backup.
+    // The backup is complete even if this request fails. The cluster then shows the backup as
+    // overdue.
     drop(
         nodes
             .send(HttpRequest::post("/v1/backup/done"), |_, _| Ok(()))
@@ -58,7 +60,8 @@ pub(super) async fn create(
     })
 }
 
-/// Writes a new snapshot of `partition` to its file. Returns the name, the checksum and the length of the file.
+/// Writes a new snapshot of `partition` to its file. Returns the name, the checksum and the length
+/// of the file.
 async fn download(
     nodes: &Nodes<'_>,
     directory: &Path,

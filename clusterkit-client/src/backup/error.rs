@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use clusterkit_http::client::HttpError;
 
-/// The reason why a backup or a restore failed. Only after the last two has the cluster changed.
+/// The reason why a backup or a restore failed. The cluster has changed only after `Unfinished` and
+/// `LastKeyMissing`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -15,7 +16,8 @@ pub enum BackupError {
         /// The directory.
         path: PathBuf,
     },
-    /// The application keeps its own storage: see [`cluster_only`](crate::BackupClient::cluster_only).
+    /// The application keeps its own storage: see
+    /// [`cluster_only`](crate::BackupClient::cluster_only).
     #[error(
         "the backup would have none of the application's data, because the cluster has no \
          replicated partitions"
@@ -43,13 +45,15 @@ pub enum BackupError {
         /// The difference, and how to remove it.
         reason: String,
     },
-    /// The cluster has data that the restore would replace: see [`overwrite`](crate::BackupClient::overwrite).
+    /// The cluster has data that the restore would replace: see
+    /// [`overwrite`](crate::BackupClient::overwrite).
     #[error("the cluster is not empty: {found}")]
     NotEmpty {
         /// The first data that was found.
         found: String,
     },
-    /// The cluster has an unfinished restore: of another backup, or of any if a backup was to be taken.
+    /// The cluster has an unfinished restore. It blocks the restore of a different backup, and the
+    /// taking of any backup.
     #[error("the cluster has an unfinished restore")]
     OtherRestore,
     /// A request was refused, or failed for as long as it was retried.
@@ -58,7 +62,8 @@ pub enum BackupError {
     /// The restore has begun, and failed for this reason. Run it again to continue.
     #[error("the restore is unfinished, run it again")]
     Unfinished(#[source] Box<Self>),
-    /// The restore has ended, except for one key. Custom data at its limit has no room for it before.
+    /// The restore is complete except for one key. If the custom data is at its size limit, that
+    /// key fits only after the restore has ended.
     #[error(
         "all is restored except the custom data `{key}`: set it, or restore again with overwriting"
     )]

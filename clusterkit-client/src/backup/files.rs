@@ -1,4 +1,5 @@
-//! The directory of a backup, as the manual's page "Storage and wire formats" defines it. No other file of this crate touches the file system.
+//! The directory of a backup, as the manual's page "Storage and wire formats" defines it. No other
+//! file of this crate touches the file system.
 //!
 //! The list of checksums is written last and atomically, so a backup that has it is complete.
 
@@ -47,7 +48,8 @@ fn hex(hasher: Sha256) -> String {
     HEXLOWER.encode(&hasher.finalize())
 }
 
-/// Returns how files are created. Other users of the machine cannot read them.
+/// Returns the options with which files are created. Other users of the machine cannot read the
+/// files.
 fn private() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true);
@@ -56,7 +58,8 @@ fn private() -> OpenOptions {
     options
 }
 
-/// Other systems than Unix cannot open a directory, and keep a journal of its names.
+/// Makes the names in the directory `path` durable. Does nothing on systems other than Unix, which
+/// cannot open a directory, and journal its names instead.
 fn sync_directory(path: &Path) -> io::Result<()> {
     if cfg!(unix) {
         File::open(path)?.sync_all()
@@ -83,7 +86,7 @@ pub(super) async fn claim(directory: &Path) -> Result<(), BackupError> {
         let mut parents = directory.ancestors().skip(1).take(missing);
         parents.try_for_each(sync_directory)?;
         for entry in fs::read_dir(&directory)? {
-            // The root of a new file system has this one.
+            // The root of a new file system has this entry.
             if entry?.file_name() != "lost+found" {
                 return Ok(false);
             }
@@ -248,7 +251,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Returns the next chunk and the rest of the file, or `None` at the end of a file that matches its checksum.
+    /// Returns the next chunk and the rest of the file, or `None` at the end of a file that matches
+    /// its checksum.
     pub(super) async fn next(mut self) -> Result<Option<(Bytes, Self)>, BackupError> {
         let path = self.path.clone();
         let reading = access(&path, move |_| {

@@ -1,7 +1,8 @@
 //! [`BackupClient`]: online backup and restore of a cluster, over the endpoints below `/v1/backup`.
 //!
-//! `create` and `restore` have the two procedures, `verify` compares replicas, `files` has the directory of a
-//! backup, and `requests` the retries. `clusterkit-replica` takes and installs the snapshots.
+//! `create` and `restore` have the two procedures, `verify` compares replicas, `files` reads and
+//! writes the directory of a backup, and `requests` sends and retries requests.
+//! `clusterkit-replica` takes and installs the snapshots.
 
 mod create;
 mod error;
@@ -25,8 +26,8 @@ pub use self::progress::{BackupPhase, BackupProgress, BackupSummary};
 use self::progress::{OnProgress, Tracker};
 use self::requests::Nodes;
 
-/// Backs up a running cluster to a directory, and restores a backup into a new cluster. The manual's page "Backup and restore" says what a
-/// backup has.
+/// Backs up a running cluster to a directory, and restores a backup into a new cluster. The
+/// manual's page "Backup and restore" says what a backup has.
 ///
 /// # Examples
 /// ```no_run
@@ -60,8 +61,8 @@ impl fmt::Debug for BackupClient {
 }
 
 impl BackupClient {
-    /// Creates a client for the cluster with nodes at `addresses`. It uses one of them at a time, which relays the data
-    /// of the other nodes.
+    /// Creates a client for the cluster with nodes at `addresses`. It uses one of them at a time,
+    /// which relays the data of the other nodes.
     pub fn new(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let addresses = addresses.into_iter();
         Self {
@@ -77,14 +78,15 @@ impl BackupClient {
         }
     }
 
-    /// Sets the HTTP client. A secured cluster needs [`secured_http`](crate::secured_http) with a token of the role
-    /// `operate`.
+    /// Sets the HTTP client. A secured cluster needs [`secured_http`](crate::secured_http) with a
+    /// token of the role `operate`.
     pub fn http(mut self, http: HttpClient) -> Self {
         self.http = http;
         self
     }
 
-    /// Attributes the changes of a restore to `operator`. A secured cluster records the name of the token instead.
+    /// Attributes the changes of a restore to `operator`. A secured cluster records the name of the
+    /// token instead.
     pub fn by(mut self, operator: impl Into<String>) -> Self {
         self.operator = Some(operator.into());
         self
@@ -96,14 +98,15 @@ impl BackupClient {
         self
     }
 
-    /// Sets whether a restore **deletes the data** that the cluster has. By default it refuses such a cluster.
+    /// Sets whether a restore **deletes the data** that the cluster has. By default it refuses such
+    /// a cluster.
     pub const fn overwrite(mut self, overwrite: bool) -> Self {
         self.overwrite = overwrite;
         self
     }
 
-    /// Sets whether a backup may have only the settings and the custom data, because the application does not use
-    /// `clusterkit-replica`. By default such a backup is refused.
+    /// Sets whether a backup may have only the settings and the custom data, because the
+    /// application does not use `clusterkit-replica`. By default such a backup is refused.
     pub const fn cluster_only(mut self, cluster_only: bool) -> Self {
         self.cluster_only = cluster_only;
         self
@@ -115,11 +118,12 @@ impl BackupClient {
         self
     }
 
-    /// Writes a backup into `directory`, which must be empty or missing. The backup has every write that was
-    /// acknowledged before the call, and is durable when this returns.
+    /// Writes a backup into `directory`, which must be empty or missing. The backup has every write
+    /// that was acknowledged before the call, and is durable when this returns.
     ///
     /// # Errors
-    /// [`BackupError`]. The cluster is never changed, and a restore refuses what was written so far.
+    /// [`BackupError`]. The cluster is never changed, and a restore refuses what was written so
+    /// far.
     ///
     /// # Cancel safety
     /// Dropping the future has the same effect as an error.
@@ -135,11 +139,12 @@ impl BackupClient {
         .await
     }
 
-    /// Verifies the backup in `directory`, and fills the cluster from it. Replicated partitions serve no requests
-    /// until the restore is complete.
+    /// Verifies the backup in `directory`, and fills the cluster from it. Replicated partitions
+    /// serve no requests until the restore is complete.
     ///
     /// # Errors
-    /// After [`BackupError::Unfinished`], call it again. [`BackupError`] says what the others leave.
+    /// After [`BackupError::Unfinished`], call it again. [`BackupError`] describes the state that
+    /// the other errors leave behind.
     ///
     /// # Cancel safety
     /// If the future is dropped, the restore may be unfinished: call it again.
@@ -150,12 +155,14 @@ impl BackupClient {
         Box::pin(restoring).await
     }
 
-    /// Compares the replicas of each partition at one position, while the cluster serves. Returns one comparison for
-    /// each partition: see [`Comparison::differing`]. A replica that is found damaged is fetched again.
+    /// Compares the replicas of each partition at one position, while the cluster serves. Returns
+    /// one comparison for each partition: see [`Comparison::differing`]. A replica that is found
+    /// damaged is fetched again.
     ///
     /// # Errors
-    /// [`BackupError::Request`] if a partition could not be read within the retry timeout, or its store has no
-    /// canonical snapshots. [`BackupError::Incompatible`] if the cluster has no replicated partitions.
+    /// [`BackupError::Request`] if a partition could not be read within the retry timeout, or its
+    /// store has no canonical snapshots. [`BackupError::Incompatible`] if the cluster has no
+    /// replicated partitions.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.

@@ -1,4 +1,5 @@
-//! What a backup or a restore reports: [`BackupProgress`] while it runs, and [`BackupSummary`] at its end.
+//! What a backup or a restore reports: [`BackupProgress`] while it runs, and [`BackupSummary`] at
+//! its end.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -25,7 +26,7 @@ pub enum BackupPhase {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupProgress {
-    /// The current phase. The other fields start at 0 with it.
+    /// The current phase. The counters restart at 0 in each phase.
     pub phase: BackupPhase,
     /// The number of partitions that are done.
     pub partitions_done: u32,
@@ -43,7 +44,8 @@ pub struct BackupSummary {
     pub created_at: String,
     /// The number of keys of custom data.
     pub data_keys: usize,
-    /// The number of partitions with a snapshot: all, or 0 if the application does not use `clusterkit-replica`.
+    /// The number of partitions with a snapshot: all, or 0 if the application does not use
+    /// `clusterkit-replica`.
     pub partitions: u32,
     /// The size of the snapshots.
     pub bytes: u64,

@@ -16,10 +16,12 @@ use super::error::BackupError;
 /// How many partitions are transferred at the same time.
 pub(super) const CONCURRENCY: usize = 4;
 
-/// The timeout of one request. It is longer than that of a node for the request that it relays.
+/// The timeout of one request. It is longer than the timeout that a node applies when it relays the
+/// request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// At most this much of a failed attempt counts towards the retry timeout, so that a long transfer can start over.
+/// At most this much of a failed attempt counts towards the retry timeout, so that a long transfer
+/// can start over.
 const ATTEMPT_COST_MAX: Duration = Duration::from_secs(20);
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
@@ -33,7 +35,7 @@ pub(super) struct Nodes<'a> {
     addresses: &'a [String],
     operator: Option<&'a str>,
     retry_timeout: Duration,
-    /// Counts the nodes that were given up, which selects the current one.
+    /// The number of failovers to another node so far. It selects the current node.
     failovers: AtomicUsize,
     has_responded: AtomicBool,
 }
@@ -57,7 +59,8 @@ pub(super) fn problem_code(error: &BackupError) -> Option<ProblemCode> {
     }
 }
 
-/// Returns whether a step that failed with `error` may succeed when it starts over. All steps are idempotent.
+/// Returns whether a step that failed with `error` may succeed when it starts over. All steps are
+/// idempotent.
 fn is_transient(error: &HttpError) -> bool {
     let is_timeout_or_conflict = matches!(
         error,
@@ -86,8 +89,8 @@ impl<'a> Nodes<'a> {
         }
     }
 
-    /// Sends `request` once, and decodes a successful response. After a failure of the node, later requests go to the
-    /// next one.
+    /// Sends `request` once, and decodes a successful response. After a failure of the node, later
+    /// requests go to the next one.
     pub(super) async fn send<T>(
         &self,
         request: HttpRequest,
@@ -116,7 +119,8 @@ impl<'a> Nodes<'a> {
         Ok(decode(&response?, address)?)
     }
 
-    /// Repeats `step` after transient failures, for the retry timeout. Fails at once if no node has ever responded.
+    /// Repeats `step` after transient failures, for the retry timeout. Fails at once if no node has
+    /// ever responded.
     pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
         &self,
         step: impl Fn() -> F,

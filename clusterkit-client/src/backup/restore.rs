@@ -1,12 +1,12 @@
 //! Restores a backup. `create` is the other direction.
 //!
-//! A marker in the custom data makes replicated partitions refuse the application's requests. So nothing but the restore
-//! changes them, and a second run can replace any of them again. The marker also records the progress. It is written
-//! only after the backup was verified, found readable by the cluster's store, and the cluster was found empty. It is
-//! deleted last.
+//! A marker in the custom data makes replicated partitions refuse the application's requests. So
+//! only the restore changes them, and a second run can replace any of them again. The marker also
+//! records the progress. It is written only after the backup has been verified, the cluster's store
+//! has been found able to read it, and the cluster has been found empty. It is deleted last.
 //!
-//! Each run puts its own number into the marker. That fences earlier runs: primaries refuse their snapshots, and they
-//! change or delete only a marker that they have written.
+//! Each run puts its own number into the marker. That fences earlier runs: primaries refuse their
+//! snapshots, and a run changes or deletes only a marker that it has written itself.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -54,7 +54,8 @@ pub(super) async fn restore(
     let (cluster, _) = nodes.manifest().await?;
     check_compatible(&backup.manifest, &cluster)?;
     let (mut existing, _) = nodes.custom_data().await?;
-    // The pause is meant for the restored alarms, so it is no obstacle, and outlasts an overwrite.
+    // A pause of the alarms is meant for the restored alarms. So it does not count as existing
+    // data, and it survives an overwrite.
     existing.remove(ALARMS_PAUSED_KEY);
     let id = backup.files.id();
     let marker = existing.remove(RESTORE_KEY);
@@ -75,7 +76,8 @@ pub(super) async fn restore(
         own: RestoreMarker::new(id, fastrand::u64(..), overwrite),
         tracker,
     };
-    // Before the marker, which would interrupt a cluster that is in use.
+    // These checks run before the marker is written, because the marker would interrupt a cluster
+    // that is in use.
     if restored.is_none() && (marker.is_none() || overwrite) {
         restore.check_readable().await?;
         restore.check_target(&existing).await?;
@@ -127,7 +129,8 @@ async fn verify(directory: &Path, tracker: &Tracker) -> Result<Verified, BackupE
     })
 }
 
-/// Checks that `cluster` maps keys to the same partitions as `backup`, or to parts of them, and can take their snapshots.
+/// Checks that `cluster` maps keys to the same partitions as `backup`, or to parts of them, and can
+/// take their snapshots.
 fn check_compatible(
     backup: &ManifestDocument,
     cluster: &ManifestDocument,
@@ -178,7 +181,8 @@ fn data_path(key: &str) -> String {
 struct Restore<'a> {
     nodes: &'a Nodes<'a>,
     backup: &'a Verified,
-    /// The number of the cluster's replicated partitions: that of the backup, or a multiple.
+    /// The number of the cluster's replicated partitions. It is the backup's partition count, or a
+    /// multiple of it.
     partitions: u32,
     /// The marker of this run, without its progress.
     own: RestoreMarker,
@@ -186,7 +190,8 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    /// Fills the cluster, which has the custom data `existing` and `marker`. An earlier run has `restored` partitions.
+    /// Fills the cluster, which has the custom data `existing` and the marker `marker`. `restored`
+    /// is the number of partitions that an earlier run has restored.
     async fn run(
         &self,
         cluster: &ManifestDocument,
@@ -195,7 +200,8 @@ impl Restore<'_> {
         restored: Option<u32>,
     ) -> Result<(), BackupError> {
         if restored.is_none() && !self.own.overwrite {
-            // The application may have written until the marker has stopped it.
+            // Check again under the marker, because the application may have written data before
+            // the marker stopped it.
             self.advance_marker(&mut marker, None).await?;
             let checked = self.check_target(existing).await;
             if matches!(checked, Err(BackupError::NotEmpty { .. })) {
@@ -222,8 +228,8 @@ impl Restore<'_> {
         self.restore_custom_data(existing, &mut marker).await
     }
 
-    /// Checks that every primary takes snapshots and, unless it overwrites, that the restore would replace nothing.
-    /// Custom data that the backup has too is no obstacle.
+    /// Checks that every primary accepts snapshots and, unless the restore overwrites, that it
+    /// would replace nothing. Custom data with the same value as in the backup is allowed.
     async fn check_target(&self, existing: &BTreeMap<String, Bytes>) -> Result<(), BackupError> {
         for (key, value) in existing {
             if !self.own.overwrite && self.backup.data.get(key) != Some(value) {
@@ -247,7 +253,8 @@ impl Restore<'_> {
     async fn check_readable(&self) -> Result<(), BackupError> {
         let partitions = self.backup.summary.partitions;
         self.tracker.begin(BackupPhase::Checking, partitions);
-        // One child of each partition finds every fault that the others would.
+        // If the backup's partitions are split, it is enough to check one child of each: the other
+        // children would show the same faults.
         let children: BTreeMap<_, _> = (0..self.partitions)
             .map(|partition| (self.parent(partition), partition))
             .collect();
@@ -304,7 +311,8 @@ impl Restore<'_> {
             .value()
     }
 
-    /// Returns `chunk` as it is sent. The first one tells the primary if it is to split the snapshot.
+    /// Returns `chunk` as it is sent. If the primary must split the snapshot, the first chunk gets
+    /// a prefix that says so.
     fn with_prefix(&self, is_first: bool, chunk: Bytes) -> Bytes {
         let before = self.backup.summary.partitions;
         if is_first && before != self.partitions {
@@ -324,7 +332,8 @@ impl Restore<'_> {
             .map(|document: PartitionContentDocument| document.empty)
     }
 
-    /// Replaces `marker`, the one that this run has last seen or written.
+    /// Writes this run's marker with the progress `restored`. It replaces `marker`, which is the
+    /// value that this run has last seen or written.
     async fn advance_marker(
         &self,
         marker: &mut Option<Bytes>,
@@ -349,7 +358,7 @@ impl Restore<'_> {
             .send(get, |response, _| Ok(response.clone()))
             .await
         {
-            // The outcome of the last attempt was unknown.
+            // The last attempt, whose outcome was unknown, has succeeded.
             Ok(found) if found.body() == next => return Ok(()),
             Ok(found) if Some(found.body()) == known => {
                 put.header("if-match", found.header("etag").unwrap_or_default())
@@ -378,7 +387,7 @@ impl Restore<'_> {
                 Err(error) if problem_code(&error) != Some(ProblemCode::UnknownKey) => {
                     return Err(error);
                 }
-                // The outcome of the last attempt was unknown.
+                // The last attempt, whose outcome was unknown, has deleted the marker.
                 Err(_) if was_sent.load(Ordering::Relaxed) => return Ok(()),
                 _ => return Err(superseded()),
             };
@@ -412,7 +421,7 @@ impl Restore<'_> {
             }
             self.tracker.add_partition();
         }
-        // A partition may have been lost during this run too.
+        // Check the partitions again, because one may have been lost during this run too.
         let mut checks = stream::iter(with_data)
             .map(|partition| self.restore_partition(partition, true))
             .buffer_unordered(CONCURRENCY);
@@ -422,7 +431,8 @@ impl Restore<'_> {
 
     /// Returns whether the partition has data afterwards.
     async fn restore_partition(&self, partition: u32, was_done: bool) -> Result<bool, BackupError> {
-        // It may have been lost since, with the memory or the disks of its nodes.
+        // A partition that was already restored may have been lost since, together with the memory
+        // or the disks of its nodes.
         if was_done && !self.is_empty(partition).await? {
             return Ok(true);
         }
@@ -454,12 +464,14 @@ impl Restore<'_> {
             offset += length as u64;
             reader = rest;
         }
-        // The file has matched its checksum again. An empty chunk installs the snapshot, and is a long poll.
+        // The file has matched its checksum again. An empty chunk installs the snapshot, and is a
+        // long poll.
         while !send(offset, Bytes::new()).await?.done {}
         Ok(())
     }
 
-    /// Writes the custom data, and deletes the marker. Before each change, checks that no other run has taken over.
+    /// Writes the custom data, and deletes the marker. Before each change, checks that no other run
+    /// has taken over.
     async fn restore_custom_data(
         &self,
         existing: &BTreeMap<String, Bytes>,
@@ -502,7 +514,8 @@ impl Restore<'_> {
     async fn delete_value(&self, key: &str) -> Result<(), BackupError> {
         let path = data_path(key);
         let deleting = self.nodes.retry(|| async {
-            // A node that lags would not find the key, and delete nothing.
+            // Do a consistent read first, because a lagging node would not find the key, and would
+            // delete nothing.
             let get = HttpRequest::get(format!("{path}?consistent=true"));
             self.nodes.send(get, |_, _| Ok(())).await?;
             let delete = HttpRequest::new(Method::Delete, path.clone());

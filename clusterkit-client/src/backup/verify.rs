@@ -1,4 +1,4 @@
-//! Asks for a comparison of the replicas of each partition. Its primary makes it.
+//! Requests a comparison of the replicas of each partition. The partition's primary carries it out.
 
 use clusterkit_http::api::ProblemCode;
 use clusterkit_http::api::verify::{Comparison, VerifyDocument};

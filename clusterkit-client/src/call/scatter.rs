@@ -1,7 +1,7 @@
 //! Scatter-gather: a call for many keys or partitions, with one request per node.
 //!
-//! Each request follows the rules of a [`Call`]. Before a retry, its keys are routed again and split by node, because
-//! the partitions of a failed node move to several others.
+//! Each request follows the rules of a [`Call`]. Before a retry, its keys are routed again and
+//! split by node, because the partitions of a failed node move to several others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,9 +16,11 @@ use futures_util::stream::FuturesUnordered;
 use super::{Call, Run};
 use crate::{CallError, CallFailure, Client, ReadFrom, Target};
 
-/// A call for many keys or partitions, to be sent as one request to each node that serves some of them.
+/// A call for many keys or partitions, to be sent as one request to each node that serves some of
+/// them.
 ///
-/// Created by [`Client::scatter`] and [`Client::scatter_partitions`]; nothing happens before [`send`](Self::send).
+/// Created by [`Client::scatter`] and [`Client::scatter_partitions`]; nothing happens before
+/// [`send`](Self::send).
 ///
 /// # Examples
 /// ```no_run
@@ -105,14 +107,15 @@ impl<'a, K> Scatter<'a, K> {
         self
     }
 
-    /// Runs `attempt` concurrently for each node, with the keys that the node serves. Only the keys of a failed request
-    /// are retried. A node must refuse the whole request, with status 421 or
-    /// [`CallOutcome::Moved`](crate::CallOutcome::Moved), if it does not serve one of its keys. The statuses 421, 429
-    /// and 503 promise that no key was changed: after the first change, report failures per key, or respond with 504.
+    /// Runs `attempt` concurrently for each node, with the keys that the node serves. Only the keys
+    /// of a failed request are retried. A node must refuse the whole request, with status 421 or
+    /// [`CallOutcome::Moved`](crate::CallOutcome::Moved), if it does not serve one of its keys. The
+    /// statuses 421, 429 and 503 promise that no key was changed: after the first change, report
+    /// failures per key, or respond with 504.
     ///
-    /// Returns the keys of each final request with its result, in the order of completion. Every key is in exactly one
-    /// entry. An error applies to all keys of its entry, and names the first of their partitions. The call is not
-    /// atomic: the other entries may have succeeded.
+    /// Returns the keys of each final request with its result, in the order of completion. Every
+    /// key is in exactly one entry. An error applies to all keys of its entry, and names the first
+    /// of their partitions. The call is not atomic: the other entries may have succeeded.
     ///
     /// # Cancel safety
     /// Dropping the future drops the running attempts: whether they took effect is then unknown.
@@ -149,7 +152,7 @@ impl<'a, K> Scatter<'a, K> {
 
 /// Keys that share their attempts so far.
 struct Batch<'a, K, E> {
-    /// The progress, as that of a call for the first partition.
+    /// The retry state, which is kept as for a call to the first partition.
     run: Run<'a>,
     keys: Keys<K>,
     last_error: Option<E>,
@@ -164,7 +167,8 @@ impl<'a, K, E: CallFailure> Batch<'a, K, E> {
         }
     }
 
-    /// Splits the keys by the next node to try. Those that have none at the moment stay together, without a target.
+    /// Splits the keys by the next node to try. Keys that have no node to try at the moment stay
+    /// together in a batch without a target.
     fn split(mut self) -> Vec<(Option<Target>, Self)> {
         let mut batches: BTreeMap<RaftId, (Option<Target>, Self)> = BTreeMap::new();
         let mut skipped = BTreeSet::new();
@@ -199,7 +203,8 @@ impl<'a, K, E: CallFailure> Batch<'a, K, E> {
         batches.into_values().chain(waiting).collect()
     }
 
-    /// Waits for `request`, or without one for another route. Continues if the keys are to be routed again.
+    /// Waits for the result of `request`, or for a new route if there is no request. Returns
+    /// `Continue` if the keys must be routed again.
     async fn step<T>(
         mut self,
         request: Option<(Target, impl Future<Output = Result<T, Option<E>>>)>,

@@ -1,4 +1,5 @@
-//! [`TypedCall`]: the settings of a typed call, and its four forms. They encode and decode; `send.rs` does the rest.
+//! [`TypedCall`]: the settings of a typed call, and its four forms: `write`, `write_all`, `read`
+//! and `read_all`. They encode inputs and decode answers; `send.rs` sends and retries the requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,10 +29,11 @@ use super::{TypedCallError, TypedCommand, TypedQuery};
 use crate::Client;
 use crate::request_id::DEDUPLICATED_MAX;
 
-/// The commands of a list share a request while it is smaller.
+/// The size up to which the commands of a list are batched into one request.
 const REQUEST_BYTES: usize = 256 << 10;
 
-/// The longest request id. In a list, it gets the index of each command.
+/// The maximum length of a request id. In a list of commands, each command's index is appended to
+/// the id.
 const REQUEST_ID_MAX_BYTES: usize = 255;
 
 /// The settings of a typed call, from [`Client::typed`].
@@ -50,7 +52,8 @@ pub struct TypedCall<'a> {
 type PartitionAnswer<A> = (PartitionId, Result<A, TypedCallError>);
 
 impl Client {
-    /// Sets what connects to a node whose proxy refuses upgrades. Only the first call has an effect.
+    /// Sets the function that opens a tunnel to a node whose proxy refuses HTTP upgrades. Only the
+    /// first call has an effect.
     #[doc(hidden)] // for clusterkit-replica
     pub fn set_tunnels(
         &self,
@@ -81,7 +84,8 @@ impl Client {
         self.typed().write(command)
     }
 
-    /// Applies each of `commands` once, and those of one key in their order: see [`TypedCall::write_all`].
+    /// Applies each of `commands` once, and the commands for one key in their order: see
+    /// [`TypedCall::write_all`].
     pub fn write_all<C: TypedCommand>(
         &self,
         commands: &[C],
@@ -106,11 +110,13 @@ impl Client {
     }
 }
 
-/// The partition of a call, and its bytes in a request. A refusal has the partition too, if that is known.
+/// The partition of a call and its encoded bytes, or the reason why the call is refused, with the
+/// partition if that is known.
 type Prepared = Result<(PartitionId, Vec<u8>), (Option<PartitionId>, CallRefusal)>;
 
 impl<'a> TypedCall<'a> {
-    /// Sets how long the call may take, including retries. Default: the client's, 5 s. A command ends after 30 s at the latest.
+    /// Sets how long the call may take, including retries. Default: the client's, 5 s. A command
+    /// ends after 30 s at the latest.
     pub const fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
@@ -122,31 +128,33 @@ impl<'a> TypedCall<'a> {
         self
     }
 
-    /// Gives a command an id of the caller's: 1 to 255 printable ASCII characters. Any client can then repeat the command within
-    /// the window of the nodes, 5 min by default, and gets the first answer. A list must be repeated in the same order.
+    /// Gives a command a request id that the caller chooses: 1 to 255 printable ASCII characters.
+    /// Any client can then repeat the command within the nodes' deduplication window, 5 min by
+    /// default, and gets the first answer. A list must be repeated in the same order.
     #[doc(alias = "idempotency_key")]
     pub const fn request_id(mut self, id: &'a str) -> Self {
         self.request_id = Some(id);
         self
     }
 
-    /// Adds to the request id a hash of the bytes from which a node has parsed the command, and the name of their sender, which
-    /// may be empty. It needs feature level 13.
+    /// Extends the request id with a hash of the bytes from which a node has parsed the command,
+    /// and with the name of their sender, which may be empty. This needs feature level 13.
     #[doc(hidden)]
     pub const fn on_behalf(mut self, input_hash: u32, caller: &'a str) -> Self {
         self.origin = Some((input_hash, caller));
         self
     }
 
-    /// Lets any in-sync replica answer a query, from data that has every write which was acknowledged `max_age` ago.
+    /// Lets any in-sync replica answer a query, as long as its data includes every write that was
+    /// acknowledged at least `max_age` ago.
     #[doc(alias("stale", "replica"))]
     pub const fn max_age(mut self, max_age: Duration) -> Self {
         self.max_age = Some(max_age);
         self
     }
 
-    /// Applies `command` once, and returns its answer when it is acknowledged. The client retries through failovers, moves and
-    /// broken connections.
+    /// Applies `command` once, and returns its answer when it is acknowledged. The client retries
+    /// through failovers, moves and broken connections.
     ///
     /// # Errors
     /// [`TypedCallError`], which tells whether the command may have been applied.
@@ -162,9 +170,11 @@ impl<'a> TypedCall<'a> {
         sending.map(|replied| first_answer(C::NAME, true, replied))
     }
 
-    /// Applies each of `commands` once, and returns their results in the same order. The commands of one key are applied in
-    /// their order. The list is no transaction: if a node refuses a command, the later ones of its partition fail without effect,
-    /// and the others go on. A command that the application has run and rejected stops none.
+    /// Applies each of `commands` once, and returns their results in the same order. The commands
+    /// of one key are applied in their order. The list is not a transaction: if a node refuses a
+    /// command, the later commands of that partition fail without effect, and the other partitions
+    /// continue. A command that the application has run and rejected does not stop any other
+    /// command.
     ///
     /// # Cancel safety
     /// If the future is dropped, each command is applied once or never, and still in order.
@@ -196,7 +206,8 @@ impl<'a> TypedCall<'a> {
         })
     }
 
-    /// Answers `query`, from data that has every write which was acknowledged before, unless it has a [`Self::max_age`].
+    /// Answers `query` from data that includes every write acknowledged before the call, unless
+    /// [`Self::max_age`] is set.
     ///
     /// # Errors
     /// [`TypedCallError::Refused`] and [`TypedCallError::Unavailable`].
@@ -212,8 +223,9 @@ impl<'a> TypedCall<'a> {
         sending.map(|replied| first_answer(Q::NAME, false, replied))
     }
 
-    /// Answers `query`, which must have no key, in every partition. Each node gets one request. The stream has exactly one result
-    /// for each partition, in the order of their arrival. The partitions are not read at the same moment.
+    /// Answers `query`, which must have no key, in every partition. Each node gets one request. The
+    /// stream has exactly one result for each partition, in the order of their arrival. The
+    /// partitions are not read at the same moment.
     pub fn read_all<Q: TypedQuery>(
         self,
         query: &Q,
@@ -268,7 +280,7 @@ impl<'a> TypedCall<'a> {
         }
     }
 
-    /// Returns when a call that begins now has begun, and its deadline.
+    /// Returns the start time and the deadline of a call that begins now.
     fn times(&self, kind: Kind) -> (Instant, Instant) {
         let limit = match kind {
             Kind::Commands(_) => DEDUPLICATED_MAX,
@@ -316,7 +328,8 @@ impl<'a> TypedCall<'a> {
         request.send().instrument(span).await
     }
 
-    /// Sends the commands of each partition in their order. Returns the results of all requests, with the indexes of their commands.
+    /// Sends the commands of each partition in their order. Returns the results of all requests,
+    /// with the indexes of their commands.
     async fn send_list(
         self,
         name: &'static str,
@@ -357,7 +370,8 @@ impl<'a> TypedCall<'a> {
                 let mut ended = Vec::new();
                 let mut has_failed = false;
                 for (indexes, calls) in requests {
-                    // The request that has failed may still be applied, and must not come after this one.
+                    // After a failure, later requests are not sent: the failed request may still be
+                    // applied, and must not be applied after this one.
                     let replied = if has_failed {
                         Err(TypedCallError::new(
                             name,
@@ -426,7 +440,8 @@ impl<'a> TypedCall<'a> {
         stream::select_all(nodes).boxed()
     }
 
-    /// Sends the request for `node`. A partition that gets no reply to it is retried by itself.
+    /// Sends the request for `node`. A partition that gets no reply is retried in a request of its
+    /// own.
     async fn scatter_to(
         self,
         name: &'static str,
@@ -446,7 +461,8 @@ impl<'a> TypedCall<'a> {
                 mode: CallMode::Query(self.max_age),
                 partitions: &partitions,
             };
-            // Without it, there are no outcomes.
+            // If the request is not sent, `outcomes` stays empty, and each partition is retried
+            // below.
             let _unsent = connection.send(&head, &calls, begun_at, deadline, &mut || {
                 let (caller, outcome) = oneshot::channel();
                 outcomes.push(outcome);

@@ -1,7 +1,9 @@
-//! [`Connection`]: the one connection of a client to a node, with the task that drives it and the requests that wait for a reply.
+//! [`Connection`]: the one connection of a client to a node, with the task that drives it and the
+//! requests that wait for a reply.
 //!
-//! A request has no timer of its own. The task fails it at its deadline, when its partition has moved, or when the node has been
-//! silent for the attempt timeout in spite of a ping. So a slow call on a healthy node may take all of its deadline.
+//! A request has no timer of its own. The task fails a request at its deadline, when its partition
+//! has moved, or when the node has been silent for the attempt timeout despite a ping. So a slow
+//! call on a healthy node may use its whole deadline.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,13 +26,15 @@ use super::lanes::CLIENT_MAX_BYTES;
 use super::sender::Tunnels;
 use crate::shared::Shared;
 
-/// An unused connection is closed after this time, before the node does that.
+/// An unused connection is closed after this time, before the node would close it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The attempt timeout has so many checks for silence. The first one that finds it sends a ping.
+/// The number of checks for silence within one attempt timeout. The first check that finds the node
+/// silent sends a ping.
 const CHECKS: u32 = 4;
 
-/// The most requests that wait on one connection. Only those of dropped calls can reach it.
+/// The maximum number of requests that wait on one connection. Only the requests of dropped calls
+/// can pile up to this limit.
 const WAITING_MAX: usize = 1 << 18;
 
 pub(super) type Outcome = Result<CallReply, Failure>;
@@ -48,7 +52,7 @@ struct State {
     outbox: Arc<CallOutbox>,
     opened: SetOnce<Result<(), Failure>>,
     requests: Mutex<Requests>,
-    /// Notifies that `checks_at` is earlier.
+    /// Notified when `checks_at` has moved to an earlier time.
     rescheduled: Notify,
 }
 
@@ -56,7 +60,7 @@ struct State {
 struct Requests {
     waiting: BTreeMap<u32, Waiting>,
     next_id: u32,
-    /// Whether it takes no further request.
+    /// Whether the connection accepts no further requests.
     is_closing: bool,
     /// Whether a frame has arrived since the last check for silence.
     has_heard: bool,
@@ -102,7 +106,8 @@ impl Connection {
         Self { state, _task }
     }
 
-    /// Returns whether it is or will be open, and leads to the current address of `node`.
+    /// Returns whether the connection is open or opening, and leads to the current address of
+    /// `node`.
     pub(super) fn serves(&self, node: &Node) -> bool {
         self.state.node.address == node.address && !self.is_closing()
     }
@@ -119,7 +124,8 @@ impl Connection {
         self.state.opened.wait().await.clone()
     }
 
-    /// Sends a request on the open connection. Each of its partitions has one of the `callers`.
+    /// Sends a request on the open connection. `callers` is called once for each partition of the
+    /// request, and returns the channel for that partition's reply.
     pub(super) fn send(
         &self,
         head: &CallHead<'_>,
@@ -180,7 +186,8 @@ impl State {
             let mut next = Some(channel.receive(gathers).await?);
             let mut requests = self.requests();
             requests.has_heard = true;
-            // A lone caller waits for nothing. Several are about to send their next calls.
+            // With several callers, writes are batched, because the callers are about to send their
+            // next calls. A single caller has nobody to wait for.
             gathers = requests.waiting.len() > 1;
             while let Some(frame) = next {
                 match frame {
@@ -208,7 +215,8 @@ impl State {
         }
     }
 
-    /// Fails the requests that are overdue. Returns when the node is silent, or the connection is not used.
+    /// Fails the requests that are overdue. Returns when the node is silent or the connection is
+    /// idle.
     async fn watch(&self, shared: &Shared) -> Failure {
         let node = &self.node.id;
         let interval = self.check_interval();
@@ -235,7 +243,8 @@ impl State {
                     requests.is_closing = true;
                     return Failure::unsent("the connection was idle");
                 }
-                // Checks are counted, so that a pause of this process is no silence of the node.
+                // Silence is measured by counting checks, so that a pause of this process is not
+                // mistaken for silence of the node.
                 if let Some(oldest) = oldest.filter(|_| now >= listens_at) {
                     listens_at = now + interval;
                     silent_checks += u32::from(now >= oldest.max(heard_at) + interval);

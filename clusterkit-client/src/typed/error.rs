@@ -12,7 +12,8 @@ use crate::{CallFailure, CallOutcome};
 
 /// Why a typed call has no answer. Only after [`Self::Unknown`] may a command have been applied.
 ///
-/// Its `Debug` text is the message, because a `main` that returns the error prints that.
+/// Its `Debug` text is the message, because a `main` that returns the error prints the `Debug`
+/// text.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TypedCallError {
@@ -22,19 +23,22 @@ pub enum TypedCallError {
     Refused {
         /// The name of the call.
         call: &'static str,
-        /// The cause as an HTTP status: 400 for an invalid input, 401 and 403 for the token, 404 for an unknown call, 409 for a
-        /// rejection by the application, 413 for an input that is too large, 422 for a reused request id, 500 for a query that has failed, and 507 for a full disk.
+        /// The cause as an HTTP status: 400 for an invalid input, 401 and 403 for the token, 404
+        /// for an unknown call, 409 for a rejection by the application, 413 for an input that is
+        /// too large, 422 for a reused request id, 500 for a query that has failed, and 507 for a
+        /// full disk.
         status: u16,
-        /// A sentence for people.
+        /// A human-readable explanation.
         reason: String,
     },
-    /// The call had no effect, and could not be served before its deadline. A later one may succeed.
+    /// The call had no effect, and could not be served before its deadline. A later one may
+    /// succeed.
     #[error("`{call}` was not served, and had no effect: {reason}")]
     #[non_exhaustive]
     Unavailable {
         /// The name of the call.
         call: &'static str,
-        /// A sentence for people.
+        /// A human-readable explanation.
         reason: String,
     },
     /// The command may have been applied, or may still be. Only a retry with the same
@@ -44,7 +48,7 @@ pub enum TypedCallError {
     Unknown {
         /// The name of the call.
         call: &'static str,
-        /// A sentence for people.
+        /// A human-readable explanation.
         reason: String,
     },
 }
@@ -88,12 +92,12 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// The node has not got the request.
+    /// Returns the failure of a request that the node has not received.
     pub(super) fn unsent(reason: impl fmt::Display) -> Self {
         Self::of(CallRefusal::new(503, reason), Epoch::default())
     }
 
-    /// The node may have got the request.
+    /// Returns the failure of a request that the node may have received.
     pub(super) fn unknown(reason: impl fmt::Display) -> Self {
         Self::of(CallRefusal::new(504, reason), Epoch::default())
     }
@@ -106,11 +110,12 @@ impl Failure {
         }
     }
 
-    /// No connection could be opened.
+    /// Returns the failure of a request for which no connection could be opened.
     pub(super) fn unopened(error: &HttpError) -> Self {
         let mut failure = Self::unsent(describe(error));
         failure.is_unreachable = error.is_unreachable();
-        // Another cluster may have reused the address of a node, which the next topology no longer has.
+        // Another cluster may have reused the address of a node. That is not fatal, because the
+        // next topology no longer has the address.
         let is_foreign = error
             .problem()
             .is_some_and(|problem| problem.code == ProblemCode::WrongCluster);

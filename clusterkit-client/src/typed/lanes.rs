@@ -1,4 +1,5 @@
-//! [`Lanes`]: what a client keeps for each partition: the numbers of its commands, and its share of the queue.
+//! [`Lanes`]: the per-partition state of a client: the sequence numbers of its commands, and the
+//! partition's share of the request queue.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -7,12 +8,12 @@ use clusterkit_core::id::PartitionId;
 use clusterkit_http::calls::SequenceNumber;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The most bytes of requests in flight, for a client and for one of its partitions. So a slow partition leaves room for the
-/// others.
+/// The maximum bytes of requests in flight, for the whole client and for each partition. The limit
+/// per partition keeps a slow partition from using up the room of the others.
 pub(super) const CLIENT_MAX_BYTES: usize = 64 << 20;
 const LANE_MAX_BYTES: u32 = 4 << 20;
 
-/// What a request counts besides its calls.
+/// The fixed overhead that is charged for each request, in addition to the bytes of its calls.
 const REQUEST_BYTES: usize = 512;
 
 #[derive(Debug)]
@@ -32,14 +33,16 @@ struct Lane {
 struct Numbers {
     /// The number of the last command.
     last: u64,
-    /// The first number of each request from the oldest open one on, and whether it is open.
+    /// The first sequence number of each request, and whether the request is still in flight. The
+    /// list starts at the oldest request in flight.
     requests: VecDeque<(u64, bool)>,
 }
 
-/// The room for one request.
+/// The queue space reserved for one request, in its partition and in the client.
 pub(super) type Room<'a> = (SemaphorePermit<'a>, SemaphorePermit<'a>);
 
-/// The numbers of the commands of one request. Once it is dropped, the nodes may forget them.
+/// The sequence numbers of the commands of one request. Once this value is dropped, the nodes may
+/// forget them.
 pub(super) struct Numbered<'a> {
     client: u64,
     lane: &'a Lane,
@@ -64,7 +67,7 @@ impl Lanes {
         })
     }
 
-    /// Returns the room for a request of `bytes`, if there is some at once.
+    /// Reserves room for a request of `bytes`, if it is available without waiting.
     pub(super) fn try_reserve(&self, partition: PartitionId, bytes: usize) -> Option<Room<'_>> {
         let cost = cost(bytes);
         let lane = self.lane(partition);
@@ -83,7 +86,7 @@ impl Lanes {
         Some((own, self.room.acquire_many(cost).await.ok()?))
     }
 
-    /// Gives the next `count` commands of `partition` their numbers.
+    /// Assigns sequence numbers to the next `count` commands of `partition`.
     pub(super) fn number(&self, partition: PartitionId, count: usize) -> Numbered<'_> {
         let lane = self.lane(partition);
         let mut numbers = lane.numbers();
@@ -109,7 +112,8 @@ impl Lane {
 }
 
 impl Numbered<'_> {
-    /// Returns what the next attempt carries.
+    /// Returns the sequence number for the next attempt, with the lowest number that is still in
+    /// flight.
     pub(super) fn sequence(&self) -> SequenceNumber {
         let oldest = self.lane.numbers().requests.front().copied();
         SequenceNumber {

@@ -1,7 +1,7 @@
 //! Sends one encoded request, and retries it until its deadline. `call.rs` has the types.
 //!
-//! The first attempt goes straight to the open connection of the primary. Only further ones follow the policies of a
-//! [`Call`](crate::Call), which cost more than the rest of a request.
+//! The first attempt goes straight to the open connection of the primary. Only retries go through
+//! the policies of a [`Call`](crate::Call), which cost more than the rest of a request.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -21,13 +21,13 @@ use crate::{CallError, CallFailure as _, CallOutcome, Client, ReadFrom, Target};
 /// What the calls of a request do.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
-    /// So many commands.
+    /// This number of commands.
     Commands(usize),
     /// A query, with its bound on staleness.
     Query(Option<Duration>),
 }
 
-/// Some calls of one name for one partition.
+/// A batch of calls with the same name, for one partition.
 #[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
     pub(super) client: &'a Client,
@@ -146,7 +146,8 @@ impl Request<'_> {
                         connection")));
                 }
             }
-            // Until a reply says otherwise, because the deadline may drop this attempt.
+            // The attempt counts as lost until a reply says otherwise, because the deadline may
+            // drop it at any time.
             let was_lost = is_lost.swap(true, Ordering::Relaxed);
             let outcome = self.exchange(&connection, numbered, clock::now()).await;
             let is_now_lost = outcome.as_ref().is_err_and(Failure::may_be_applied);
@@ -159,7 +160,8 @@ impl Request<'_> {
             _ => ReadFrom::Primary,
         };
         let call = self.client.call_partition(self.partition).idempotent(true);
-        // The connection knows better when an attempt is lost.
+        // The attempt timeout is set to the whole deadline, because the connection detects lost
+        // attempts itself.
         let call = call
             .deadline(left)
             .attempt_timeout(left)

@@ -165,7 +165,8 @@ async fn a_vanished_primary_costs_one_time_limit_and_not_one_for_each_call() {
         });
         soon(sent).await.unwrap_err();
     }
-    // One call finds out, and a few try again. The others wait for another primary.
+    // One call finds the primary unreachable, and a few probe it again. The others wait for another
+    // primary.
     let attempts = attempts.into_inner();
     assert!(attempts < 10, "{attempts} attempts of 10 calls");
     // A read that others may answer avoids the node at once.
@@ -397,7 +398,8 @@ async fn a_failover_ends_the_pause_early() {
 #[tokio::test]
 async fn many_failing_calls_share_their_refreshes() {
     let (nodes, _, _) = three(Manner::Streams).await;
-    // The policy ends the calls, not a deadline: a slow machine makes as many attempts as a fast one.
+    // The policy ends the calls, not a deadline: a slow machine makes as many attempts as a fast
+    // one.
     let client = soon(
         Client::builder([nodes[0].address.as_str()])
             .retry(ExponentialBackoff {

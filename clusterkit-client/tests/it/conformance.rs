@@ -1,6 +1,7 @@
 //! Runs the client on `conformance/cases.json`, which the clients in all languages must pass.
 //!
-//! The cases have the messages of the gRPC interface. This client uses HTTP, so `document` and `event` translate them.
+//! The cases have the messages of the gRPC interface. This client uses HTTP, so `document` and
+//! `event` translate them.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -116,7 +117,8 @@ fn topology(message: &Value) -> Arc<Topology> {
     Arc::new(document.to_topology().unwrap())
 }
 
-/// Starts a server that sends `response` to its first request, and keeps the connection open until it is dropped.
+/// Starts a server that sends `response` to its first request, and keeps the connection open until
+/// it is dropped.
 async fn respond_once(response: String) -> (String, JoinSet<()>) {
     let address = dead_address();
     let listener = TcpListener::bind(&address).await.unwrap();
@@ -138,7 +140,8 @@ struct Nodes(Arc<Mutex<Script>>);
 struct Script {
     topology: Arc<Topology>,
     fetches: u32,
-    /// The server of the first watch, and where its reads are reported. All other watches stay silent.
+    /// The server of the first watch, and where its reads are reported. All other watches stay
+    /// silent.
     stream: Option<(String, UnboundedSender<()>)>,
 }
 

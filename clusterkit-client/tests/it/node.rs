@@ -108,8 +108,8 @@ impl FakeNode {
     }
 }
 
-/// Returns an address that refuses connections while no server listens there. Its port stays bound, so that no other
-/// test gets it.
+/// Returns an address that refuses connections while no server listens there. Its port stays bound,
+/// so that no other test gets it.
 pub(crate) fn dead_address() -> String {
     static BOUND: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
     let socket = TcpSocket::new_v4().unwrap();

@@ -12,8 +12,8 @@ use tokio::sync::Barrier;
 use crate::calls::Failure;
 use crate::node::{Cluster, FakeNode, Manner, soon, three};
 
-/// Publishes a topology in which `primary` names the primary of each of the 16 partitions, and the other nodes are its
-/// replicas.
+/// Publishes a topology in which `primary` names the primary of each of the 16 partitions, and the
+/// other nodes are its replicas.
 fn publish(nodes: &[FakeNode], cluster: &Cluster, epoch: u64, primary: fn(u64) -> Option<u64>) {
     let mut parts = cluster.topology().parts();
     parts.epoch = Epoch(epoch);
@@ -36,8 +36,8 @@ async fn spread() -> (Vec<FakeNode>, Cluster, Client) {
     (nodes, cluster, client)
 }
 
-/// Sends `scatter`, and lets `respond` decide by the node. Returns the nodes of all requests, and the result of each
-/// partition: the node that served it, or the kind of its error.
+/// Sends `scatter`, and lets `respond` decide by the node. Returns the nodes of all requests, and
+/// the result of each partition: the node that served it, or the kind of its error.
 async fn gather(
     scatter: Scatter<'_, PartitionId>,
     respond: impl Fn(u64) -> Result<(), CallOutcome>,

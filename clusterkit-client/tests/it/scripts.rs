@@ -1,4 +1,4 @@
-//! Random scripts of outcomes under virtual time test the rules that hold for every call.
+//! Tests the rules that hold for every call, with random scripts of outcomes under virtual time.
 //!
 //! No socket is used: the topology comes from a source that can be slow, wrong or silent.
 

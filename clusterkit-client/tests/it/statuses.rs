@@ -28,8 +28,8 @@ async fn put(
         .map(|response| response.status())
 }
 
-/// Lets `send` make a `PUT` to a primary that responds with `statuses`, one for each request, and with `headers`, in
-/// which `SELF` stands for its address.
+/// Lets `send` make a `PUT` to a primary that responds with `statuses`, one for each request, and
+/// with `headers`, in which `SELF` stands for its address.
 async fn respond<T: Debug>(
     statuses: &[u16],
     headers: &str,

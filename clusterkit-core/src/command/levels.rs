@@ -4,15 +4,16 @@ use super::Command;
 use crate::level::FLOOR;
 
 impl Command {
-    /// Returns the lowest feature level at which a cluster may append this command to its Raft log, and at least
-    /// [`FLOOR`].
+    /// Returns the lowest feature level at which a cluster may append this command to its Raft log,
+    /// and at least [`FLOOR`].
     ///
-    /// A new command needs the level that added it. An older command that uses a new field needs the
-    /// level that added the field.
+    /// A new command needs the level that added it. An older command that uses a new field needs
+    /// the level that added the field.
     #[must_use]
     pub const fn needs_level(&self) -> u32 {
         match self {
-            // It cannot wait for the level, so its proposer checks the builds of the running members instead.
+            // This command cannot wait for the level that it raises, so its proposer checks the
+            // builds of the running members instead.
             Self::RaiseLevel { .. } => FLOOR,
             Self::Abandon { .. }
             | Self::Acknowledge { .. }

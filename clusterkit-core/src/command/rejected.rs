@@ -125,8 +125,8 @@ pub enum Rejected {
         /// The current epoch.
         current: Epoch,
     },
-    /// The set of nodes that may become primary has changed since the plan was computed. The caller should
-    /// compute a new plan.
+    /// The set of nodes that may become primary has changed since the plan was computed. The caller
+    /// should compute a new plan.
     #[error(
         "stale plan: primary eligibility changed at log index {current}, the plan used \
          {eligibility_changed_at}"
@@ -137,7 +137,8 @@ pub enum Rejected {
         /// The log index of the last change.
         current: LogIndex,
     },
-    /// The partition has changed since the report was made. The node should check its replica again.
+    /// The partition has changed since the report was made. The node should check its replica
+    /// again.
     #[error("partition {partition} is at epoch {current}, the report was made at epoch {given}")]
     StaleReport {
         /// The partition.
@@ -187,8 +188,8 @@ pub enum Rejected {
         /// The limit.
         limit: u32,
     },
-    /// No other node can become primary of some partitions. The command can be forced: the node then stays
-    /// primary of them.
+    /// No other node can become primary of some partitions. The command can be forced: the node
+    /// then stays primary of them.
     #[error(
         "no node except `{id}` can be primary of {}: wait for replicas to sync, or force",
         Named(partitions)
@@ -199,7 +200,8 @@ pub enum Rejected {
         /// The partitions, in order.
         partitions: Vec<PartitionId>,
     },
-    /// Stopping the node would leave partitions with too few in-sync replicas. The command can be forced.
+    /// Stopping the node would leave partitions with too few in-sync replicas. The command can be
+    /// forced.
     #[error(
         "node `{id}` may not stop now: {}: wait for replicas to sync, or force",
         TooFew { lost, short, min_in_sync: *min_in_sync }

@@ -1,6 +1,8 @@
-//! [`WritePolicy`]: the settings of a cluster that decide where a write goes, and what it waits for.
+//! [`WritePolicy`]: the settings of a cluster that decide where a write goes, and what it waits
+//! for.
 //!
-//! They are not part of [`ClusterConfig`](super::ClusterConfig), whose fields are fixed. `state/primaries/policy.rs` applies them.
+//! These settings are not part of [`ClusterConfig`](super::ClusterConfig), whose fields are fixed.
+//! `state/primaries/policy.rs` applies them.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -23,7 +25,7 @@ pub enum AckMode {
     /// Every in-sync replica.
     #[default]
     All,
-    /// A majority of the replicas, so that a slow, far or dead one delays no write.
+    /// A majority of the replicas, so that a slow, distant or dead replica delays no write.
     Quorum,
 }
 
@@ -49,10 +51,12 @@ impl FromStr for AckMode {
     }
 }
 
-/// With fewer bytes per second, a sender would take the pause between two chunks for an abandoned transfer.
+/// The lowest allowed rate of moves, in bytes per second. At a lower rate, a sender would mistake
+/// the pause between two chunks for an abandoned transfer.
 const MOVE_RATE_MIN: u64 = 1_000_000;
 
-/// A change to where the primaries are, and to what their writes wait for. `None` keeps the current value.
+/// A change to where the primaries are, and to what their writes wait for. `None` keeps the current
+/// value.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -60,15 +64,16 @@ pub struct WritePolicy {
     /// What a write waits for. Default `all`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ack: Option<AckMode>,
-    /// Each primary is in the first of these zones that has an in-sync replica. Default: none; at most 16.
+    /// Each primary is in the first of these zones that has an in-sync replica. Default: none; at
+    /// most 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub primary_zones: Option<Vec<String>>,
-    /// Whether a node that is much slower than its peers gives up its roles, so that writes do not wait for it. Default
-    /// `true`.
+    /// Whether a node that is much slower than its peers gives up its roles, so that writes do not
+    /// wait for it. Default `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bypass_slow_nodes: Option<bool>,
-    /// How fast each node of `clusterkit-replica` may fetch snapshots. Default 0, which is no limit; otherwise at least
-    /// 1,000,000.
+    /// How fast each node of `clusterkit-replica` may fetch snapshots. Default 0, which is no
+    /// limit; otherwise at least 1,000,000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub move_bytes_per_second: Option<u64>,
 }
@@ -86,7 +91,8 @@ impl WritePolicy {
     /// Checks the limits of the fields.
     ///
     /// # Errors
-    /// [`ConfigError`] if there are too many zones, if a name is empty or too long, or if the rate of moves is too low.
+    /// [`ConfigError`] if there are too many zones, if a name is empty or too long, or if the rate
+    /// of moves is too low.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if let Some(rate @ 1..MOVE_RATE_MIN) = self.move_bytes_per_second {
             let limit = format_args!("0 for no limit, or at least {MOVE_RATE_MIN}");

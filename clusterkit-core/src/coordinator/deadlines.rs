@@ -1,16 +1,16 @@
-//! Deadlines of moves: a transfer that times out is cancelled and retried later, a cleanup that
-//! times out is closed without the acknowledgements of the former holders, and a primary that does not
-//! finish its work loses its role anyway, unless it may be making a final copy: then its move is cancelled.
-//! A broken link that is no longer reported expires, and so do the
-//! changes of a newest event that exceeds `events_kept`.
+//! The deadlines of moves. A transfer that times out is cancelled and retried later. A cleanup that
+//! times out is closed without the acknowledgements of the former holders. A primary that does not
+//! finish its work in time loses its role anyway, unless its hook may be making a final copy of the
+//! data, in which case its move is cancelled. A broken link that is no longer reported expires. So
+//! do the changes of the newest event, if they exceed `events_kept`.
 //!
-//! The timeout of a transfer counts from its last reported progress. A transfer that keeps advancing is never
-//! cancelled, except by an operator.
+//! The timeout of a transfer counts from its last reported progress. A transfer that keeps
+//! advancing is never cancelled, except by an operator.
 //!
-//! All are safe. A cancelled transfer leaves the current replicas unchanged. The work of a former primary
-//! has lost its ownership token. A former holder has no role. If it has to copy the partition
-//! again, its application sees that request after the earlier one, and the state rejects a late acknowledgement
-//! because it names a closed stage.
+//! All of these timeouts are safe. A cancelled transfer leaves the current replicas unchanged. The
+//! work of a former primary has lost its ownership token. A former holder has no role. If it has to
+//! copy the partition again, its application sees that request after the earlier one, and the state
+//! rejects a late acknowledgement because it names a closed stage.
 //!
 //! The leader counts from the moment it first saw the stage, by its own clock. A changed wall clock
 //! or a new leader therefore makes nothing expire early.
@@ -33,24 +33,28 @@ pub(crate) const RETRY_FIRST: Duration = Duration::from_secs(10);
 /// The longest wait before a cancelled move starts again.
 pub(crate) const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// How many times `handover_deadline` a final copy may take. Its jobs may use up the first, and the partition takes no
-/// request meanwhile.
+/// The timeout of a final copy, as a multiple of `handover_deadline`. The primary's in-flight jobs
+/// may use up the first `handover_deadline`, and the partition accepts no request during the whole
+/// time.
 const FINAL_COPY_DEADLINES: u32 = 3;
 
-/// How long a broken link stays in the state at least after its last report.
+/// The minimum time for which a broken link stays in the state after its last report.
 const LINK_EXPIRY: Duration = Duration::from_millis(1_500);
 
-/// How long an event that exceeds `events_kept` stays complete, so that the hooks of all nodes can take it.
+/// How long an event that exceeds `events_kept` stays complete, so that the hooks of all nodes can
+/// take it.
 const LARGE_EVENT_EXPIRY: Duration = Duration::from_secs(3);
 
 /// When this leader first saw each open stage, or last saw it advance.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
     open: BTreeMap<(PartitionId, StageId), Instant>,
-    /// When this leader first saw each handover. A primary that is asked again keeps its entry.
+    /// When this leader first saw each handover. The entry is kept if the primary is asked again to
+    /// hand over.
     handovers: BTreeMap<(PartitionId, UnixMillis), Instant>,
     cancelled_moves: BTreeMap<PartitionId, (CancelledMoves, Instant)>,
-    /// While there are broken links: a log index, and when the links expire that are not reported after it.
+    /// While there are broken links: a log index, and the time at which the links expire unless
+    /// they were reported after that index.
     links: Option<(LogIndex, Instant)>,
     /// The last event that exceeded `events_kept`, and when its changes expire.
     large_event: Option<(EventSeq, Instant)>,
@@ -169,7 +173,8 @@ impl Deadlines {
         }
     }
 
-    /// Proposes to drop the changes of the newest event once they have expired, if there are too many.
+    /// Proposes to drop the changes of the newest event once they have expired, if there are too
+    /// many.
     pub(super) fn condense_events(
         &mut self,
         state: &ClusterState,

@@ -1,7 +1,9 @@
-//! Processes that are proven dead: the leader marks their nodes down without waiting for a timeout or a lease.
+//! Processes that are proven dead: the leader marks their nodes down without waiting for a timeout
+//! or a lease.
 //!
-//! [`crate::lease`] has the proof. Every member keeps the notices that it receives, because the dead process may have
-//! been the leader. A refused connection is only a hint for the failure detector.
+//! [`crate::lease`] has the proof. Every member keeps the notices that it receives, because the
+//! dead process may have been the leader. A refused connection is only a hint for the failure
+//! detector.
 
 use alloc::vec::Vec;
 
@@ -11,7 +13,8 @@ use crate::lease::Farewell;
 use crate::state::ClusterState;
 use crate::time::Instant;
 
-/// How many lease durations a notice is kept. By then, the failure detector has found the node.
+/// How long a death notice is kept, in lease durations. By then, the failure detector has found the
+/// dead node by itself.
 const NOTICE_LEASES: u32 = 3;
 
 impl Coordinator {
@@ -57,7 +60,8 @@ impl Coordinator {
             let farewell = Farewell { incarnation, fence };
             self.leases.handle_farewell(node, farewell, state, now);
         }
-        // A node that died at the same time must not be promoted: that would take the others out of the ISR.
+        // Wait until every live node is accounted for. A node that died at the same time must not
+        // be promoted, because that would take the other replicas out of the ISR.
         let Some(noticed) = dead.iter().map(|(node, _)| self.deaths[node].1).max() else {
             return Vec::new();
         };
@@ -70,7 +74,8 @@ impl Coordinator {
         if !live.all(|node| is_known(node.raft_id)) {
             return Vec::new();
         }
-        // The announcement of the next process moves the roles itself.
+        // Skip the nodes whose next process has asked to be announced, because that announcement
+        // moves their roles anyway.
         dead.retain(|(node, process)| self.returned.get(node).is_none_or(|next| next <= process));
         dead.into_iter().map(|(node, _)| node).collect()
     }

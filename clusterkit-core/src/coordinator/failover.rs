@@ -10,8 +10,8 @@ use crate::placement::{PlacementInput, PlacementStrategy, Rows};
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
-/// Returns the new primaries for the partitions whose primary is `node`, if `node` is to be primary
-/// of nothing. `strategy` chooses among live, in-sync nodes that may be primary at `at`, and
+/// Returns the new primaries for the partitions whose primary is `node`, for when `node` must give
+/// up all of them. `strategy` chooses among live, in-sync nodes that may be primary at `at`, and
 /// prefers nodes that failed less often.
 #[must_use]
 pub fn promotions_without(
@@ -24,7 +24,8 @@ pub fn promotions_without(
     promotions(strategy, state, &[node], at, &fit)
 }
 
-/// Returns the new primary of each partition whose primary is in `down` and that has another live copy.
+/// Returns the new primary of each partition whose primary is in `down` and that has another live
+/// replica.
 pub(super) fn promotions(
     strategy: &dyn PlacementStrategy,
     state: &ClusterState,
@@ -40,7 +41,9 @@ pub(super) fn promotions(
             .primary
             .is_some_and(|primary| down.contains(&primary))
     };
-    // A strategy fills the nodes with the fewest primaries. Under the balancer, those have the hottest ones.
+    // A strategy promotes the nodes with the fewest primaries. When the balancer is on, those nodes
+    // have the hottest primaries, so the strategy is shown only the partitions that have lost their
+    // primary.
     let is_shown =
         |(_, partition): &(_, &Partition)| is_orphan(partition) || !state.balancing().is_on();
     let shown: Vec<_> = state.partitions_by_id().filter(is_shown).collect();
@@ -58,7 +61,7 @@ pub(super) fn promotions(
             partition.primary == Some(id)
                 || best_rank.is_none_or(|best| state.zone_rank(id, at) <= best)
         };
-        // A copy that is behind cannot be promoted.
+        // A replica that is behind cannot be promoted.
         node_index.push_members(&mut rows, partition, |id| {
             !partition.is_behind(id) && is_preferred(id)
         });

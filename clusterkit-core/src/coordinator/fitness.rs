@@ -1,9 +1,9 @@
 //! Health reports of nodes, and how the leader uses them.
 //!
-//! The health that an application reports is committed to the Raft log and takes effect there. A report that
-//! the node's own event loops are lagging is not committed. For a while after it, the leader prefers
-//! other nodes as new primaries. While most nodes report lagging loops, the leader delays marking
-//! nodes down.
+//! The health that an application reports is committed to the Raft log and takes effect there. A
+//! report that the node's own event loops are lagging is not committed. For a while after it, the
+//! leader prefers other nodes as new primaries. While most nodes report lagging loops, the leader
+//! delays marking nodes down.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -16,13 +16,13 @@ use crate::lease::LeaseRequest;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
-/// How many lease durations a report of late loops counts.
+/// How long a report of lagging event loops stays in effect, in lease durations.
 const LATE_LEASES: u32 = 3;
 
 impl Coordinator {
-    /// Records the health report in the heartbeat with this lease request, and whether its event loops were `late`. Returns `false`
-    /// if the node reports itself down: the caller must then not pass its heartbeat to
-    /// [`Self::handle_heartbeat`].
+    /// Records the health report of the heartbeat that carried this lease request, and whether the
+    /// node's event loops were `late`. Returns `false` if the node reports itself down: the caller
+    /// must then not pass its heartbeat to [`Self::handle_heartbeat`].
     pub(crate) fn handle_health(
         &mut self,
         LeaseRequest {
@@ -40,7 +40,8 @@ impl Coordinator {
         if !incarnation.may_follow(last) {
             return true;
         }
-        // Heartbeats can overtake each other. An outdated one would mark a node down that has just recovered.
+        // Heartbeats can overtake each other. An outdated one would mark a node down that has just
+        // recovered.
         if let Some(newer) = before.filter(|before| last == incarnation && before.number > number) {
             return report.health != Health::Down && newer.report.health != Health::Down;
         }
@@ -58,7 +59,8 @@ impl Coordinator {
         report.health != Health::Down
     }
 
-    /// Sets the time that the next decisions add to the heartbeat timeout, because this leader is scheduled late.
+    /// Sets the time that the next decisions add to the heartbeat timeout, because this leader is
+    /// scheduled late.
     pub(crate) const fn set_grace(&mut self, grace: Duration) {
         self.detector.set_grace(grace);
     }

@@ -1,7 +1,8 @@
 //! Changes a placement so that a nearly full node gets no replica that another node has room for.
 //!
-//! The strategy does not see this: as an absent node, the only node of a zone would lose the replicas that it has, and
-//! get them back as soon as it had room again.
+//! The strategy is not told about this. If a nearly full node were presented as absent, the only
+//! node of a zone would lose the replicas that it has, and get them back as soon as it had room
+//! again.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -9,7 +10,8 @@ use alloc::vec::Vec;
 use crate::placement::{Availability, Placement, PlacementInput, PlacementNode, Rows};
 use crate::planted;
 
-/// Returns `placement` without the moves to nearly full nodes. A move for balance is dropped, any other gets a new target.
+/// Returns `placement` without the moves to nearly full nodes. A move that only improves the
+/// balance is dropped, and any other move gets a new target.
 pub(super) fn spare_full_nodes(input: &PlacementInput, placement: Placement) -> Placement {
     planted!(PlanFillsFullNode => return placement);
     let before = &input.current;
@@ -22,7 +24,9 @@ pub(super) fn spare_full_nodes(input: &PlacementInput, placement: Placement) -> 
         .flatten()
         .for_each(|at| held[usize::from(*at)] += 1);
     let planned = held.clone();
-    // A node that was to pass a replica on to a full one needs none in its place. That may concern the next node.
+    // A node that was to pass a replica on to a full node keeps that replica, and so needs no other
+    // replica in its place. That can affect the next node in a chain of moves, so repeat until
+    // nothing changes.
     let mut has_changed = true;
     while core::mem::take(&mut has_changed) {
         for (partition, row) in rows.iter_mut().enumerate() {
@@ -94,7 +98,7 @@ impl Others<'_> {
         others.filter(|member| zone(**member) == zone(at)).count()
     }
 
-    /// Returns the node that has the replica now, or else the best one with room.
+    /// Returns the node that has the replica now, or else the best node that has room.
     fn substitute(&self, partition: usize, held: &[u64]) -> Option<u16> {
         let is_new = |at| !self.input.current.contains(partition, at);
         let has_room = |node: &PlacementNode| {

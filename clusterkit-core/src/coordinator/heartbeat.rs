@@ -1,4 +1,5 @@
-//! The heartbeat of a member and the leader's response. `report.rs` handles it, and `member/heartbeat.rs` sends it.
+//! The heartbeat of a member and the leader's response. `report.rs` handles it, and
+//! `member/heartbeat.rs` sends it.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -24,11 +25,12 @@ pub struct Heartbeat {
     /// The health of the node.
     #[serde(rename = "report")]
     pub health: HealthReport,
-    /// Whether the process woke up late. Timeouts of other nodes may then be its own fault.
+    /// Whether the process woke up late. If it sees other nodes time out, the cause may then be its
+    /// own delay.
     pub late: bool,
     /// The progress of its transfers, if it has changed.
     pub copies: Vec<CopyReport>,
-    /// How much the node knows of the transfers of other nodes.
+    /// The node's cursor in the progress reports about the transfers of other nodes.
     pub copies_seen: CopiesSeen,
     /// The nodes that have responded to its probes recently.
     pub sightings: Vec<Sighting>,

@@ -1,13 +1,14 @@
 //! Changes a placement so that a restarted node gets its own primaries back.
 //!
-//! A strategy gives the node its share with the fewest changes, but may choose any partitions for that. The primaries of the
-//! other nodes would then change with each restart.
+//! A strategy gives the node its share with the fewest changes, but may choose any partitions for
+//! that. The primaries of the other nodes would then change with each restart.
 
 use alloc::vec;
 
 use crate::placement::{Placement, PlacementInput, Rows, changes, shares};
 
-/// Returns `placement` with the primaries of [`PlacementInput::home`], if it copies nothing and those are as well balanced.
+/// Returns `placement` with the primaries of [`PlacementInput::home`], if `placement` copies
+/// nothing and the home primaries are equally well balanced.
 pub(super) fn restore_primaries(input: &PlacementInput, mut placement: Placement) -> Placement {
     // Other strategies may have reasons of their own for a primary.
     if placement.certificate.is_none() || placement.moves > 0 || placement.primary_changes == 0 {

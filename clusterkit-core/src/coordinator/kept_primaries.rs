@@ -1,7 +1,7 @@
 //! Changes a placement so that it leaves the primaries where the balancer has put them.
 //!
-//! A strategy gives every node an equal number of primaries, which would undo the balancer's steps. Members do not
-//! change here, so the certificate still proves the fewest moves.
+//! A strategy gives every node an equal number of primaries, which would undo the balancer's steps.
+//! Members do not change here, so the certificate still proves the fewest moves.
 
 use crate::placement::{Placement, PlacementInput, Rows, changes};
 use crate::planted;
@@ -18,7 +18,8 @@ pub(super) fn keep_primaries(input: &PlacementInput, mut placement: Placement) -
         let is_fit = |at: &u16| {
             after.contains(partition, *at) && node(*at).is_some_and(|member| member.may_be_primary)
         };
-        // A node that joins gets its primaries with its replicas. A repair or a drain is no reason for a handover.
+        // A node that joins becomes primary as it receives its replicas. A repair or a drain, by
+        // contrast, is no reason for a handover.
         let is_whole = before
             .members(partition)
             .all(|at| node(at).is_some_and(|member| member.is_eligible()));

@@ -1,6 +1,7 @@
 //! Decides which nodes are marked down or up, evicted, removed or activated.
 //!
-//! The detector says which nodes have missed their heartbeats. This module adds leases, limits and health reports.
+//! The detector says which nodes have missed their heartbeats. This module adds leases, limits and
+//! health reports.
 
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
@@ -43,8 +44,8 @@ impl Coordinator {
         let stranded = verdicts.stranded.iter().map(|stranded| stranded.node);
         decision.seen_by_others.extend(stranded);
         decision.returning = verdicts.returning;
-        // Repeat an earlier proposal until it is in the log: it may still take effect, so the node
-        // gets no lease until then.
+        // Repeat an earlier proposal to mark a node down until it is in the log. It may still take
+        // effect, so the node gets no lease until then.
         let mut down = self.leases.unmarked(now);
         let mut dead = self.end_dead_leases(state, now);
         dead.retain(|node| !down.contains(node));
@@ -90,8 +91,8 @@ impl Coordinator {
             });
         }
         let mut up = verdicts.up;
-        // Ignore heartbeats that a process sent before its goodbye or death and that arrive late. If the
-        // leader's own process is not announced yet, the log needs its announcement first.
+        // Ignore heartbeats that a process sent before its goodbye or death and that arrive late.
+        // If the leader's own process is not announced yet, the log needs its announcement first.
         up.retain(|&node| !state.has_said_goodbye(node) && Some(node) != unannounced);
         up.retain(|&node| !self.is_dead(state, node, now));
         if !up.is_empty() {
@@ -102,9 +103,10 @@ impl Coordinator {
         }
     }
 
-    /// Returns the live nodes whose process was replaced: a later process asks to be announced.
-    /// Empty while another live node is silent and has no new process, and for a single node: the
-    /// log can accept its start directly.
+    /// Returns the live nodes whose process was replaced, which means that a later process asks to
+    /// be announced. The result is empty while another live node is silent and has no new process.
+    /// It is also empty if only one node was replaced, because the log can accept its start
+    /// directly.
     fn replaced(&self, state: &ClusterState) -> Vec<RaftId> {
         let me = self.detector.leading();
         let missing = state.nodes().filter(|node| {
@@ -120,7 +122,7 @@ impl Coordinator {
         replaced.filter(|nodes| nodes.len() > 1).unwrap_or_default()
     }
 
-    /// Returns this node if it leads and its present process is not in the log yet.
+    /// Returns this node if it leads and its current process is not in the log yet.
     pub(super) fn unannounced(&self, state: &ClusterState) -> Option<RaftId> {
         let me = self.detector.leading()?;
         let known = state.node(me)?.incarnation;
@@ -132,9 +134,9 @@ impl Coordinator {
     /// Returns whether to mark down the previous process of this leader together with the silent
     /// nodes.
     ///
-    /// That process is dead, so after a restart of all nodes its replicas are as good as theirs. If
-    /// it stayed up, it would be promoted, and their replicas would count as behind before it is
-    /// known whether its store is intact.
+    /// That process is dead, so after a restart of all nodes its replicas are as good as the silent
+    /// nodes' replicas. If it stayed up, it would be promoted, and the other replicas would count
+    /// as behind before it is known whether its store is intact.
     fn may_mark_down_predecessor(&self, state: &ClusterState, me: RaftId, now: Instant) -> bool {
         state.is_live(me)
             && !state.was_never_active(me)
@@ -179,9 +181,10 @@ impl Coordinator {
         }
     }
 
-    /// Evicts nodes that stayed down longer than the repair delay. It evicts earlier if a new node can take their replicas,
-    /// or if too few replicas remain and a spare node can take one. Protected mode spares the nodes that are expected back
-    /// and have no new node as their successor.
+    /// Evicts nodes that stayed down longer than the repair delay. It evicts earlier if a new node
+    /// can take their replicas, or if too few replicas remain and a spare node can take one.
+    /// Protected mode spares the nodes that are expected back and have no new node as their
+    /// successor.
     pub(super) fn evict(
         &self,
         state: &ClusterState,
@@ -203,7 +206,7 @@ impl Coordinator {
             let Some(due) = self.repair_due(state, node, wall) else {
                 continue;
             };
-            // A node that stopped in good order gets the full delay, even if few copies remain.
+            // A node that shut down gracefully gets the full delay, even if few replicas remain.
             let urgent = urgent.get_or_insert_with(|| members_of_scarce(state));
             let scarce = !departure.is_graceful() && urgent.contains(&node.raft_id);
             if due > now && !scarce {
@@ -217,8 +220,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns when the repair delay of `node` ends. `None` if it is up, or if its restart was announced: the state
-    /// changes when the announced time is over.
+    /// Returns when the repair delay of `node` ends. `None` if it is up, or if its restart was
+    /// announced: the state changes when the announced time is over.
     pub(super) fn repair_due(
         &self,
         state: &ClusterState,
@@ -325,8 +328,9 @@ impl Coordinator {
     }
 }
 
-/// Returns the members of the unsettled partitions that have fewer usable in-sync replicas than `min_in_sync`, but at
-/// least one, and for which another node could take a replica. A partition with a member that is down is always unsettled.
+/// Returns the members of the unsettled partitions that have fewer usable in-sync replicas than
+/// `min_in_sync`, but at least one, and for which another node could take a replica. A partition
+/// with a member that is down is always unsettled.
 fn members_of_scarce(state: &ClusterState) -> BTreeSet<RaftId> {
     let too_few = 1..state.config().min_in_sync as usize;
     if too_few.is_empty() {
@@ -346,8 +350,9 @@ fn members_of_scarce(state: &ClusterState) -> BTreeSet<RaftId> {
         .collect_tree()
 }
 
-/// Returns whether evicting `node` besides `evicted` would leave fewer nodes than `min_in_sync`. The partitions would
-/// shrink to those nodes, and acknowledge writes on them alone. Only an operator may accept that, unless the node cannot return.
+/// Returns whether evicting `node` in addition to `evicted` would leave fewer nodes than
+/// `min_in_sync`. The partitions would shrink to the remaining nodes, and acknowledge writes on
+/// those alone. Only an operator may accept that, unless the node cannot return.
 fn is_needed_for_minimum(state: &ClusterState, node: &Node, evicted: &[RaftId]) -> bool {
     planted!(EvictBelowMinimum => return false);
     let takers = state

@@ -1,4 +1,5 @@
-//! Writes partitions of a state as rows for a placement, which knows nodes by their positions.
+//! Converts the partitions of a state into rows for a placement, which identifies nodes by their
+//! positions.
 
 use alloc::vec::Vec;
 
@@ -20,7 +21,7 @@ impl NodeIndex {
         found.and_then(|at| u16::try_from(at).ok())
     }
 
-    /// Appends the row of the primary, if there is one, and the `others`.
+    /// Appends a row that consists of `primary`, if there is one, and the `others`.
     pub(super) fn push_with_primary(
         &self,
         rows: &mut Rows,
@@ -31,7 +32,8 @@ impl NodeIndex {
         rows.push_with_primary(primary, others.filter_map(|id| self.position(id)));
     }
 
-    /// Appends the row of the members of `partition`. A replica counts only if `counts` says so.
+    /// Appends a row with the members of `partition`. A replica other than the primary is included
+    /// only if `counts` returns `true` for it.
     pub(super) fn push_members(
         &self,
         rows: &mut Rows,

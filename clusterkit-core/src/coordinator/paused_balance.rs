@@ -1,15 +1,15 @@
 //! Changes a placement so that it replaces only the holders that must be replaced. Used while
 //! balance is paused.
 //!
-//! A strategy also moves replicas for balance. While balance is paused, only lost replicas and replicas
-//! on drained nodes may move, so this module keeps all other holders and takes only the missing
-//! ones from the strategy's result.
+//! A strategy also moves replicas for balance. While balance is paused, only lost replicas and
+//! replicas on drained nodes may move, so this module keeps all other holders and takes only the
+//! missing ones from the strategy's result.
 
 use alloc::vec::Vec;
 
 use crate::placement::{Placement, PlacementInput, Rows};
 
-/// Returns `placement` changed so that every holder that may keep its copy keeps it. Missing
+/// Returns `placement` changed so that every holder that may keep its replica keeps it. Missing
 /// holders come from `placement`.
 pub(super) fn keep_members(input: &PlacementInput, placement: Placement) -> Placement {
     let count = placement.rows.len();

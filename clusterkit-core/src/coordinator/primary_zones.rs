@@ -1,7 +1,9 @@
-//! Changes a placement so that partitions without a replica in the best zone get their primary in the next one.
+//! Changes a placement so that partitions without a replica in the best zone get their primary in
+//! the next best zone.
 //!
-//! The strategy sees only the nodes of the best zone as possible primaries, and balances among them. Members do not
-//! change here, but a certificate is valid only for primaries that the strategy could choose.
+//! The strategy sees only the nodes of the best zone as possible primaries, and balances among
+//! them. Members do not change here, but the certificate is dropped if a primary changes, because
+//! it is valid only for primaries that the strategy could choose.
 
 use alloc::vec;
 
@@ -19,7 +21,8 @@ pub(super) fn fall_back_by_zone(input: &PlacementInput, mut placement: Placement
         if !input.is_frozen(partition)
             && !members().filter_map(node).any(|node| node.may_be_primary)
         {
-            // The choice depends only on the rows, so a node that returns gets the same primaries again.
+            // The choice depends only on the rows, so a node that returns gets the same primaries
+            // again.
             let ranked = members().filter_map(|at| {
                 let rank = node(at)?.fallback_rank?;
                 let weight = node(at)?.weight.max(1);

@@ -1,6 +1,8 @@
-//! The end of a dead member without an operator: a new node takes its replicas, and the cluster forgets it.
+//! Replaces a dead member without an operator: a new node takes over its replicas, and the cluster
+//! forgets it.
 //!
-//! The leader forgets a member by making it leave. Its data directory can then join again, as that of any node that has left.
+//! The leader forgets a member by making it leave. The member's data directory can then join again,
+//! like the directory of any node that has left.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -16,13 +18,16 @@ use crate::security::Grant;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
-/// How long an ephemeral node without data may be down. If its process is restarted in place, it stays the same member.
+/// How long an ephemeral node without data may be down before it is forgotten. If its process is
+/// restarted in place within this time, it stays the same member.
 const EPHEMERAL_FORGET_DELAY: Duration = Duration::from_secs(10);
 
-/// A crashed node is marked down up to this long after its end, so its replacement may have joined as much earlier.
+/// The longest time between a crash and the node being marked down. So the node's replacement may
+/// have joined up to this long before the node was marked down.
 const DETECTION_MAX: Duration = Duration::from_secs(6);
 
-/// Returns the down nodes whose replicas go to new, empty nodes at once: one for each, the longest absent first.
+/// Returns the down nodes whose replicas go to new, empty nodes at once. There is one down node for
+/// each new node, and the node that has been down longest comes first.
 pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
     let mut down = Vec::from_iter(state.awaited_nodes());
     down.order_by_key(|node| node.status_since);
@@ -44,12 +49,14 @@ pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
         let mut partitions = state.partitions().iter();
         partitions.any(|partition| partition.primary.is_some() && partition.is_member(node.raft_id))
     };
-    // A member of a partition without a primary is not empty, although that replica is of no use now.
+    // A member of a partition without a primary is not empty, although that replica is of no use
+    // now.
     let is_empty = |node: &Node| {
         let mut partitions = state.partitions().iter();
         !partitions.any(|partition| partition.is_member(node.raft_id))
     };
-    // A node that had joined before the failure, or has been idle because there are too few partitions, is no replacement.
+    // A node that had joined before the failure, or has been idle because there are too few
+    // partitions, is no replacement.
     let is_new = |node: &&Arc<Node>| {
         node.takes_data()
             && node.status.is_live()
@@ -72,7 +79,8 @@ pub(super) fn replaced_by_new_nodes(state: &ClusterState) -> Vec<RaftId> {
 }
 
 impl Coordinator {
-    /// Makes one evicted member leave whose time has come. [`Self::remove_drained`] then removes it.
+    /// Makes one evicted member leave, once it has been down for long enough.
+    /// [`Self::remove_drained`] then removes it.
     pub(super) fn forget_dead(
         &self,
         state: &ClusterState,
@@ -83,11 +91,14 @@ impl Coordinator {
         let is_dead = |node: &&Arc<Node>| {
             state.departure(node).is_evicted() && !state.was_never_active(node.raft_id)
         };
-        // Of three voters, two would become one. That is still better than a voter that never returns.
+        // With three members, forgetting one would reduce the remaining two voters to one, so a
+        // node that may return is kept. A single voter is still better than keeping a voter that
+        // never returns.
         let is_leaving = |node: &&Arc<Node>| state.departure(node).is_forgotten();
         let members = state.nodes().len() - state.nodes().filter(is_leaving).count();
         let keeps_voter = self.has_voters && members == 3;
-        // An earlier command may bring a node back.
+        // Wait for the earlier commands of this decision, because one of them may bring a node
+        // back.
         if self.protected || !decision.commands.is_empty() {
             return;
         }
@@ -131,7 +142,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns how long the evicted `node` may be down before it is forgotten, `None` if it must stay.
+    /// Returns how long the evicted `node` may be down before it is forgotten, `None` if it must
+    /// stay.
     fn delay_for(
         &self,
         state: &ClusterState,
@@ -164,7 +176,8 @@ fn blocks_partition(state: &ClusterState, node: RaftId) -> bool {
     unsettled.any(|(_, partition)| partition.primary.is_none() && partition.is_in_sync(node))
 }
 
-/// Returns whether all members that are not evicted have a newer build of ClusterKit or of the application than `node`.
+/// Returns whether all members that are not evicted have a newer build of ClusterKit or of the
+/// application than `node`.
 fn holds_back_upgrade(state: &ClusterState, node: &Node) -> bool {
     let is_oldest = |version: &dyn Fn(&Node) -> u32| {
         let mut others = state
@@ -184,7 +197,8 @@ fn holds_back_upgrade(state: &ClusterState, node: &Node) -> bool {
         })
 }
 
-/// Returns whether a forgotten node could join again by itself: in a secured cluster, that needs a token which lasts.
+/// Returns whether a forgotten node could join again by itself. In a secured cluster, that needs a
+/// valid join token with no expiry and no limit on its uses.
 fn can_join_again(state: &ClusterState, wall: UnixMillis) -> bool {
     !state.is_secured()
         || state.security().tokens.iter().any(|token| {

@@ -1,4 +1,5 @@
-//! The leader's handling of a heartbeat message: health, liveness, sightings, transfers and lease, in this order.
+//! The leader's handling of a heartbeat message: health, liveness, sightings, transfers and lease,
+//! in this order.
 
 use super::Coordinator;
 use super::heartbeat::{CopiesSeen, CopyNews, Heartbeat, HeartbeatReply};
@@ -11,8 +12,8 @@ use crate::state::ClusterState;
 use crate::time::Instant;
 
 impl Coordinator {
-    /// Handles the heartbeat of a member, or of this leader itself. Returns the response, and whether the leader should
-    /// decide immediately.
+    /// Handles the heartbeat of a member, or of this leader itself. Returns the response, and
+    /// whether the leader should decide immediately.
     ///
     /// Call [`Self::handle_proof`] first: only a confirmed leader renews leases.
     pub fn handle_report(
@@ -53,7 +54,9 @@ impl Coordinator {
         for copy in heartbeat.copies.iter().filter(|copy| copy.node == node) {
             self.handle_copy(copy.clone(), now, time.wall);
         }
-        // A node whose program reports it as down gets no lease, nor does one that would hold it for too long.
+        // A node gets no lease if its application reports it as down. Nor does it get one before it
+        // has applied the last shortening of the leases, because it would hold the lease for too
+        // long.
         let may_hold = counts && heartbeat.applied >= state.lease_shortened_at();
         let grant = if may_hold {
             self.renew(&heartbeat.lease, state, now)

@@ -43,8 +43,8 @@ pub struct PlanRequest {
     pub trigger: PlanTrigger,
     /// The node that caused the plan, if one did.
     pub trigger_node: Option<RaftId>,
-    /// The time for which the plan is computed. Past failures of nodes count less with time, so the
-    /// plan carries it into the Raft log.
+    /// The time for which the plan is computed. Past failures of nodes count less as they age, so
+    /// the plan carries this time into the Raft log.
     pub at: UnixMillis,
 }
 
@@ -125,8 +125,8 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     })
 }
 
-/// Returns how many replicas each node should hold without outages and pauses. Nodes that take no data are left out.
-/// Changes only with the topology.
+/// Returns how many replicas each node should hold without outages and pauses. Nodes that take no
+/// data are left out. Changes only with the topology.
 #[must_use]
 pub fn fair_shares(state: &ClusterState) -> BTreeMap<RaftId, NodeShare> {
     let Some(request) = plan_request(state, state.plan_basis(), state.planned_at()) else {
@@ -281,7 +281,7 @@ fn checked(
 pub(super) fn placement_node(node: &Node) -> PlacementNode {
     let availability = match (node.takes_data(), node.status.is_live()) {
         (true, true) => Availability::Eligible,
-        // The node is expected back: it keeps its copies and gets no new ones.
+        // The node is expected back: it keeps its replicas and gets no new ones.
         (true, false) => Availability::Absent,
         (false, _) => Availability::Draining,
     };

@@ -1,9 +1,9 @@
-//! The only repairs in protected mode: of the partitions that are below `min_in_sync`, and of replicas that no returning
-//! node would bring back.
+//! The only repairs that run in protected mode. They restore partitions that are below
+//! `min_in_sync`, and rebuild replicas that no returning node would bring back.
 //!
-//! A partition below `min_in_sync` accepts no writes, and may be one failure away from data loss. Once the repair delay of its
-//! missing members has expired, a plan replaces them in these partitions alone. The nodes are not evicted, so all other
-//! partitions wait for them.
+//! A partition below `min_in_sync` accepts no writes, and may be one failure away from data loss.
+//! Once the repair delay of its missing members has expired, a plan replaces them in these
+//! partitions alone. The nodes are not evicted, so all other partitions wait for them.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -17,7 +17,8 @@ use crate::placement::Availability;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
-/// The time between two plans. A plan may be lost, or find no node for a partition.
+/// The interval between two rescue plans. Planning is repeated because a plan may be lost, or may
+/// find no node for a partition.
 const RETRY: Duration = Duration::from_secs(2);
 
 /// The repair that is due in protected mode.
@@ -38,7 +39,7 @@ impl Rescue {
         self.partitions.binary_search(&partition).is_ok()
     }
 
-    /// Tells whether the plan in force gives each of the partitions enough live members.
+    /// Returns whether the active plan gives each of the partitions enough live members.
     fn is_planned(&self, state: &ClusterState) -> bool {
         self.partitions.iter().all(|id| {
             let row = state.target(*id);
@@ -115,7 +116,7 @@ impl Coordinator {
         }
     }
 
-    /// Requests a plan for `rescue`, unless the plan in force does.
+    /// Requests a plan for `rescue`, unless the active plan already covers it.
     pub(super) fn plan_rescue(
         &mut self,
         rescue: &Rescue,

@@ -1,8 +1,10 @@
 //! Chooses the moves of the active plan that start now: the most urgent first, within the limits.
 //!
 //! [`plan_steps`] gives the order. A partition moves as a whole, so its most urgent step decides
-//! its place. While nodes leave under a deadline, the partitions with the fewest replicas that stay come first. The limits count concurrent transfers: in the whole cluster, into one node, and out of
-//! one node. Each limit is the lower of the operator's limit and the current adaptive window (`window`).
+//! its place. While nodes leave under a deadline, the partitions with the fewest replicas that stay
+//! come first. The limits count concurrent transfers: in the whole cluster, into one node, and out
+//! of one node. Each limit is the lower of the operator's limit and the current adaptive window
+//! (`window`).
 //!
 //! Invariant: a move that waits for a busy node does not block the moves after it.
 
@@ -25,7 +27,7 @@ use crate::planted;
 use crate::state::{ClusterState, Plan};
 use crate::time::UnixMillis;
 
-/// By this time after its start, a primary that waits for a replica has raised its alarm.
+/// The time after its start within which a primary that waits for a replica raises its alarm.
 const ALARM_DUE: Duration = Duration::from_secs(10);
 
 /// The moves of one plan in the order in which they should begin.
@@ -98,8 +100,9 @@ impl Agenda {
     }
 }
 
-/// Returns whether the move of `id` would drop a replica that the primary may still need: after a crash, it compares its
-/// log with another complete one. A replica that has caught up with it shows that it has done so.
+/// Returns whether the move of `id` would drop a replica that the primary may still need. After a
+/// crash, the primary compares its log with the log of another replica that has all writes. A
+/// replica that has caught up with the primary shows that this comparison is done.
 pub(super) fn drops_needed_replica(
     state: &ClusterState,
     id: PartitionId,
@@ -123,7 +126,7 @@ pub(super) fn drops_needed_replica(
         || (wall < primary.status_since + ALARM_DUE && primary.status_since < wall + ALARM_DUE)
 }
 
-/// The copies under way, including those that this call starts.
+/// The transfers in progress, including those that this call starts.
 struct Load<'a> {
     windows: &'a Windows,
     moves: usize,
@@ -162,13 +165,14 @@ impl<'a> Load<'a> {
         self.moves >= self.moves_max
     }
 
-    /// Returns how many copies `node` may receive, and how many it may serve.
+    /// Returns how many transfers `node` may receive at once. It may serve the same number as a
+    /// source.
     fn limit(&self, node: RaftId) -> u32 {
         self.per_node.min(self.windows.node(node))
     }
 
-    /// Adds the copies to the nodes `newcomers` and returns the source for each, `None` when a limit is
-    /// reached.
+    /// Adds the transfers to the nodes `newcomers`, and returns the source for each of them.
+    /// Returns `None` when a limit is reached.
     fn take_on(
         &mut self,
         state: &ClusterState,

@@ -1,10 +1,10 @@
-//! Decides when a leader transfers Raft leadership: when other members reach a node whose heartbeats it does
-//! not receive, or when its own node stops or hands its roles over.
+//! Decides when a leader transfers Raft leadership: when other members reach a node whose
+//! heartbeats it does not receive, or when its own node stops or hands its roles over.
 //!
 //! A node that cannot reach the leader gets no lease, so its primaries accept no writes although
 //! the node is healthy. Another leader avoids that outage. A node that an operator hands over or
-//! restarts should not be the leader either: when it stops, the cluster has no leader until the next
-//! election.
+//! restarts should not be the leader either: when it stops, the cluster has no leader until the
+//! next election.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -19,24 +19,25 @@ use crate::planted;
 use crate::state::ClusterState;
 use crate::time::Instant;
 
-/// How long a leader that hands over waits for its successor before it asks again.
+/// How long a leader waits for its successor before it requests the transfer of leadership again.
 const ASKS_AGAIN: Duration = Duration::from_secs(2);
 
-/// How often the leader checks whether a successor has been heard, and whether the new primaries can get ownership tokens.
+/// How often the leader checks whether a successor has been heard, and whether the new primaries
+/// can get ownership tokens.
 const LOOKS_AGAIN: Duration = Duration::from_millis(10);
 
 impl Coordinator {
-    /// Returns the healthy members that can take over Raft leadership while this process stops or leaves, or
-    /// while a handover or restart of this node is pending. Also returns when to call again.
-    /// Usually empty.
+    /// Returns the healthy members that can take over Raft leadership while this process stops or
+    /// leaves, or while a handover or restart of this node is pending. Also returns when to call
+    /// again. Usually empty.
     ///
     /// A new leader cannot confirm a new ownership before the leases of earlier leaders are over.
-    /// Therefore this leader first waits until its own work as primary has ended and the new primaries
-    /// can get their tokens, for half a lease at most.
+    /// Therefore this leader first waits until its own work as primary has ended and the new
+    /// primaries can get their tokens, for half a lease at most.
     ///
     /// Observers cannot lead. Nodes that stop or hand their own roles over are left out too: they
-    /// would pass leadership on at once. So are nodes without a heartbeat in this term: each election restarts
-    /// the failure detector, which would never find such a node dead.
+    /// would pass leadership on at once. So are nodes without a heartbeat in this term: each
+    /// election restarts the failure detector, which would never find such a node dead.
     pub(super) fn handover_successors(
         &mut self,
         state: &ClusterState,
@@ -46,7 +47,8 @@ impl Coordinator {
         let Some(me) = self.detector.leading() else {
             return stays;
         };
-        // A leaving leader hands over early: after its removal, a successor would wait for its lease.
+        // A leaving leader hands over early: after its removal, a successor would wait for its
+        // lease.
         let may_lead = !state.hands_over_leadership(me);
         // A stop that an earlier process announced does not concern this one.
         if may_lead || self.unannounced(state).is_some() {
@@ -98,7 +100,8 @@ impl Coordinator {
         verdicts: &Verdicts,
         now: Instant,
     ) -> Vec<RaftId> {
-        // A new leader counts every node as up for a lease, so only a heartbeat shows that the link works.
+        // A new leader counts every node as up for a lease, so only a heartbeat shows that the link
+        // works.
         let mended = self.attempts.keys().copied();
         let mended = mended.filter(|node| {
             self.has_heard(*node) && self.detector.liveness(*node, now) == Some(Liveness::Up)
@@ -129,8 +132,9 @@ impl Coordinator {
             }
         }
         for stranded in &verdicts.stranded {
-            // If the leadership has come back, those members miss a node too. Another handover to them would only exchange
-            // one absent node for another.
+            // If the leadership has come back to this process, the earlier successors cannot hear
+            // some node either. Another transfer to them would only exchange one unreachable node
+            // for another.
             let has_failed = |successor: &RaftId| {
                 self.attempts.get(&stranded.node).is_some_and(|attempt| {
                     attempt.process == stranded.process

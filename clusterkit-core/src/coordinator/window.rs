@@ -1,11 +1,11 @@
-//! Adaptive concurrency limit for transfers: more while they finish quickly, fewer when they slow down.
+//! Adaptive concurrency limit for transfers: more while they finish quickly, fewer when they slow
+//! down.
 //!
-//! A transfer that finishes within [`QUICK`] was small, and the nodes can take more. A slower one shows
-//! that hooks, disk or network are busy: more transfers would only queue. The limits that an operator
-//! sets are upper bounds for all windows; `start` applies both.
+//! A transfer that finishes within [`QUICK`] was small, and the nodes can take more. A slower one
+//! shows that hooks, disk or network are busy: more transfers would only queue. The limits that an
+//! operator sets are upper bounds for all windows; `start` applies both.
 //!
-//! A transfer counts in three windows: that of the cluster, that of the receiving node and that
-//! of the source node.
+//! A transfer counts in three windows: the cluster's, the receiving node's and the source node's.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -14,20 +14,20 @@ use crate::id::{PartitionId, RaftId, StageId};
 use crate::state::ClusterState;
 use crate::time::Instant;
 
-/// A copy that takes no longer than this opens the windows.
+/// A transfer that takes no longer than this grows the windows.
 const QUICK: Duration = Duration::from_secs(1);
 
-/// After this time without any copy the windows return to their first size: the next copies may be
-/// larger.
+/// After this time without any transfer, the windows return to their initial size, because the next
+/// transfers may be larger.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// The smallest window of the cluster. Keeps slow copies from blocking all others.
+/// The smallest window of the cluster. It keeps slow transfers from blocking all others.
 const CLUSTER_LEAST: u32 = 64;
 
 /// The smallest window of a node.
 const NODE_LEAST: u32 = 32;
 
-/// The present limit of concurrent copies, of a node or of the cluster.
+/// The current limit on concurrent transfers, for a node or for the cluster.
 #[derive(Clone, Copy, Debug)]
 struct Window {
     size: u32,
@@ -44,8 +44,9 @@ impl Window {
         }
     }
 
-    /// Updates the window with a copy that began at `began` and ended `now`, or is still under way.
-    /// The window never exceeds `most`, so that it closes quickly when copies slow down.
+    /// Updates the window with a transfer that began at `began`, and that has `ended` at `now` or
+    /// is still in progress. The window never exceeds `most`, so that it shrinks quickly when
+    /// transfers slow down.
     fn observe(&mut self, began: Instant, ended: bool, now: Instant, most: u32) {
         if now.saturating_since(began) <= QUICK {
             let grown = self.size + u32::from(ended);
@@ -86,7 +87,8 @@ impl Windows {
         self.cluster.size
     }
 
-    /// Returns how many copies `node` may receive at once, and as many it may serve.
+    /// Returns how many transfers `node` may receive at once. It may serve the same number as a
+    /// source.
     pub(super) fn node(&self, node: RaftId) -> u32 {
         self.nodes
             .get(&node)

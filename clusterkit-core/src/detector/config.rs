@@ -34,14 +34,14 @@ pub struct DetectorConfig {
     /// are marked down together and sightings from before their death have expired. The failover of
     /// a node that does not respond at all takes longer by this time.
     pub window: Duration,
-    /// How long the leader may miss the heartbeats of a node that other members see before it is reported
-    /// down anyway. Default 20 times the lease and the drift margin, 21 s; from twice the lease and
-    /// the margin to 1 day.
+    /// How long the leader may miss the heartbeats of a node that other members see before it is
+    /// reported down anyway. Default 20 times the lease and the drift margin, 21 s; from twice the
+    /// lease and the margin to 1 day.
     ///
-    /// A leader that misses a node first transfers leadership to a member that reaches it. This timeout
-    /// matters only if no possible leader reaches every node. Until it expires, the partitions of the
-    /// unreachable node have no primary with a lease. If it is too long, they wait; if it is too short,
-    /// a healthy node with one broken link is marked down.
+    /// A leader that misses a node first transfers leadership to a member that reaches it. This
+    /// timeout matters only if no possible leader reaches every node. Until it expires, the
+    /// partitions of the unreachable node have no primary with a lease. If it is too long, they
+    /// wait; if it is too short, a healthy node with one broken link is marked down.
     pub seen_by_others_limit: Duration,
     /// How long one strike against a flapping node is remembered. Default 1 min; 1 s to 1 day.
     pub strike_memory: Duration,

@@ -1,4 +1,5 @@
-//! [`LocalHealth`]: how late this process is scheduled, and how much longer its timeouts last because of that.
+//! [`LocalHealth`]: how late this process is scheduled, and how much longer its timeouts last
+//! because of that.
 
 use core::time::Duration;
 
@@ -7,26 +8,29 @@ use crate::time::Instant;
 /// A delay up to this long is normal, and is not counted.
 const NOISE: Duration = Duration::from_millis(20);
 
-/// The time in which lost time is forgotten.
+/// The period over which past scheduling delay (lost time) decays to zero.
 const MEMORY: Duration = Duration::from_secs(5);
 
-/// The grace for each unit of lost time. A request waits for several threads, and the neighbours that delay this
-/// process often delay its peers too.
+/// The factor by which the lost time is multiplied to get the grace period. A request waits for
+/// several threads, and the noisy neighbours that delay this process often delay its peers too.
 const FACTOR: u32 = 4;
 
-/// The most lost time that is remembered, so that a process that is always late still detects failures.
+/// The most lost time that is remembered, so that a process that is always late still detects
+/// failures.
 const LOST_MAX: Duration = Duration::from_millis(1_250);
 
-/// How long a stall is excused in full after its end, while the messages that it held up are handled.
+/// For this long after a stall has ended, its full length is added to the grace period, while the
+/// messages that it held up are handled.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
-/// A process that remembers this much lost time is starved.
+/// A process is starved if its recent lost time is at least this long.
 const STARVED: Duration = Duration::from_millis(500);
 
 /// The scheduling delay of a task, as in Lifeguard's local health awareness.
 ///
-/// A task that wakes up late cannot tell a silent peer from its own delay. It adds the [`grace`](Self::grace) to each
-/// timeout by which it judges peers. Leases never get it: they are measured in real time.
+/// A task that wakes up late cannot tell a silent peer from its own delay. It adds the
+/// [`grace`](Self::grace) to each timeout by which it detects failed peers. Leases are never
+/// extended by the grace: they are measured in real time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalHealth {
     /// When the sleeping task should wake up.
@@ -55,8 +59,8 @@ impl LocalHealth {
         delay
     }
 
-    /// Returns the time to add to a timeout at `now`: zero for a task that is on time. It includes the delay of a task
-    /// that is overdue, so another thread may call this on a copy.
+    /// Returns the time to add to a timeout at `now`: zero for a task that is on time. It includes
+    /// the delay of a task that is overdue, so another thread may call this on a copy.
     #[must_use]
     pub fn grace(mut self, now: Instant) -> Duration {
         self.wake(now);
@@ -93,7 +97,8 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    /// Returns the health and the time after `rounds` sleeps of 100 ms that each end `delay` late.
+    /// Returns the health and the current time after `rounds` sleeps of 100 ms, each of which ends
+    /// `delay` late.
     fn after(rounds: u32, delay: Duration) -> (LocalHealth, Instant) {
         let mut health = LocalHealth::default();
         let mut now = Instant::ZERO;

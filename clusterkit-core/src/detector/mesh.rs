@@ -63,7 +63,8 @@ impl Mesh {
         (1..=count).map(move |step| self.ring[(at + self.ring.len() - step) % self.ring.len()])
     }
 
-    /// Returns the nodes that probe `node` while it is down: those before its place in the ring, as if it were up.
+    /// Returns the nodes that probe `node` while it is down: those before its place in the ring, as
+    /// if it were up.
     pub(crate) fn probers_of_absent(&self, node: RaftId) -> impl Iterator<Item = RaftId> + '_ {
         let at = self.ring.partition_point(|member| *member < node);
         let count = PROBES_PER_NODE.min(self.ring.len());

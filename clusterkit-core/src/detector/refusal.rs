@@ -1,14 +1,16 @@
-//! Refused connections: a hint that lets the window run within the lease.
+//! Refused connections: a hint that lets the detector report a node down as soon as its heartbeat
+//! timeout expires, without waiting for the window.
 //!
-//! A refusal proves nothing, because a firewall or a proxy looks the same. So the heartbeat timeout and the sightings
-//! count as for any other node. The window only collects nodes that fail together, and waits for a node that is slow
-//! but alive. Neither is needed if every node whose heartbeats are late refuses connections.
+//! A refusal proves nothing, because a firewall or a proxy can cause one too. So the heartbeat
+//! timeout and the sightings apply as for any other node. The window has only two purposes: it
+//! collects nodes that fail together, and it waits for a node that is slow but alive. Neither is
+//! needed if every node whose heartbeats are late refuses connections.
 
 use super::{Detector, Tracked};
 use crate::id::RaftId;
 use crate::time::Instant;
 
-/// A node is late after the heartbeat timeout divided by this number.
+/// A node is late when it has been silent for the heartbeat timeout divided by this number.
 const LATE_PART: u32 = 3;
 
 impl Detector {
@@ -19,7 +21,7 @@ impl Detector {
             .is_some_and(|tracked| tracked.last_heard >= at)
     }
 
-    /// Records that `node` has refused a connection. Its next heartbeat withdraws that.
+    /// Records that `node` has refused a connection. The node's next heartbeat clears this mark.
     pub(crate) fn handle_refused(&mut self, node: RaftId) {
         if let Some(node) = self.nodes.get_mut(&node) {
             node.refuses = true;
@@ -36,7 +38,8 @@ impl Detector {
             })
     }
 
-    /// Returns whether the nodes `due` need no window: they refuse connections, and no other node is late.
+    /// Returns whether the nodes `due` need no window: they refuse connections, and no other node
+    /// is late.
     pub(super) fn needs_no_window(&self, due: &[RaftId], now: Instant) -> bool {
         let is_open =
             |(id, node): &(&RaftId, &Tracked)| node.issued_at.is_none() && self.is_late(**id, now);

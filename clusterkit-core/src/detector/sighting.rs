@@ -1,13 +1,15 @@
-//! Sightings: indirect probes, in which another member reached a node whose heartbeats the leader misses.
+//! Sightings: indirect probes, in which another member reached a node whose heartbeats the leader
+//! misses.
 //!
-//! The link between the leader and a node may be broken while other members reach the node. Missed heartbeats
-//! are therefore not enough to report a node down that a prober has seen recently. The
-//! age of a sighting counts from when the probe was *sent*. Only sightings by nodes that are up
-//! are accepted: a part of the cluster that the leader cannot reach at all cannot vouch for itself. A
+//! The link between the leader and a node may be broken while other members reach the node. Missed
+//! heartbeats are therefore not enough to report a node down that a prober has seen recently. The
+//! age of a sighting counts from when the probe was *sent*. Only sightings by nodes that are up are
+//! accepted: a part of the cluster that the leader cannot reach at all cannot vouch for itself. A
 //! missing report is not a sighting.
 //!
-//! The leader itself probes nodes that are joining, because they send no heartbeats yet, and nodes whose heartbeats it
-//! misses. These sightings delay the verdict on the node, but they make no other member a better leader.
+//! The leader itself probes nodes that are joining, because they send no heartbeats yet, and nodes
+//! whose heartbeats it misses. These sightings delay the verdict on the node, but they make no
+//! other member a better leader.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -24,8 +26,8 @@ pub(super) struct Sighting {
     by: RaftId,
     /// The process that answered.
     incarnation: Incarnation,
-    /// When the probe was sent, by the clock of this process. Late by the time that the report
-    /// took.
+    /// When the probe was sent, by the clock of this process. The value is too late by the time
+    /// that the report spent in transit.
     at: Instant,
 }
 
@@ -36,7 +38,7 @@ pub(super) struct Vouched {
     pub(super) until: Instant,
 }
 
-/// A node that runs, but cannot return because it lacks the link to this leader.
+/// A node that is running, but cannot be marked up because it has no link to this leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stranded {
     pub(crate) node: RaftId,
@@ -66,7 +68,7 @@ impl Detector {
         if !incarnation.may_follow(node.incarnation) {
             return Heard::Stale;
         }
-        // Drop expired sightings, so that the list holds only present probers.
+        // Drop expired sightings, so that the list holds only current probers.
         node.sightings
             .retain(|seen| now.saturating_since(seen.at) < patience);
         if node.sightings.is_empty() {
@@ -85,7 +87,7 @@ impl Detector {
         Heard::Counted
     }
 
-    /// Returns the sightings of `of` that count at `now`.
+    /// Returns the sightings of the node `of` that are valid at `now`.
     fn counting(&self, of: RaftId, now: Instant) -> impl Iterator<Item = Sighting> + '_ {
         let patience = self.config.patience();
         let node = self.nodes.get(&of);
@@ -119,7 +121,8 @@ impl Detector {
         seen_by_others.collect()
     }
 
-    /// Returns the nodes that are down, and whose heartbeats have had ample time to arrive since others first saw them.
+    /// Returns the nodes that are marked down and still silent, although their heartbeats have had
+    /// ample time to arrive since other members first saw them.
     pub(super) fn stranded(&self, now: Instant) -> Vec<Stranded> {
         planted!(DownNodeIsNotSighted => return Vec::new());
         let limit = self.config.patience() * 2;
@@ -141,9 +144,9 @@ impl Detector {
         stranded.collect()
     }
 
-    /// Returns the members that hear nodes of `lost`, those that hear most first. Counts only
-    /// sightings made after this leader began to suspect the node, so that the node is known to be
-    /// alive.
+    /// Returns the members that reach nodes in `lost`, sorted so that the member that reaches the
+    /// most nodes comes first. Counts only sightings made after this leader began to suspect the
+    /// node, so that the node is known to be alive.
     pub(super) fn hearers(&self, lost: &[RaftId], now: Instant) -> Vec<RaftId> {
         let mut hearers: Vec<(RaftId, usize)> = Vec::new();
         for &node in lost {

@@ -41,7 +41,7 @@ impl Scene {
         }
     }
 
-    /// Polls and checks the answer, written as `down:7 up:8 suspect:7,9 next:1350`.
+    /// Polls and checks the verdicts, which are written as `down:7 up:8 suspect:7,9 next:1350`.
     fn poll(&mut self, millis: u64, expected: &str) {
         let verdicts = self.detector.poll(at(millis));
         assert!(verdicts.next > at(millis), "a poll must not ask for itself");
@@ -210,8 +210,8 @@ fn silence_does_not_count_while_no_majority_confirms_the_leader() {
     scene.poll(4_350, "down:3 suspect:3 next:5150");
 }
 
-/// All links are cut right after the election. Raft keeps a proposal from that time, and commits it when the links are
-/// back.
+/// All links are cut right after the election. Raft keeps a proposal from that time, and commits it
+/// when the links are back.
 #[test]
 fn silence_before_the_first_confirmation_of_a_leader_does_not_count() {
     let mut scene = Scene::new(&[2, 3]);
@@ -237,7 +237,8 @@ fn a_node_that_returns_is_up_at_once_and_a_flapping_node_later() {
     scene.poll(10_400, "up:2 next:11300");
     scene.log_says(10_410, 2, false);
     assert_eq!(scene.detector.strikes(RaftId(2), at(10_410)), 2);
-    // The third failure: two windows, and a gap in the heartbeats starts them again.
+    // The third failure: heartbeats must arrive for two windows, and a gap in the heartbeats
+    // restarts that wait.
     scene.log_says(20_000, 2, true);
     scene.hear(20_100, &[2]);
     scene.hear(21_200, &[2]);

@@ -143,8 +143,8 @@ impl PlanRecord {
         }
     }
 
-    /// Adds the reasons why the node at `at` is empty, or holds its number of replicas. With `of_copy`, the explanation
-    /// also has the reasons for one of its replicas.
+    /// Adds the reasons why the node at index `at` is empty, or holds as many replicas as it does.
+    /// `of_copy` is set if the explanation also has the reasons for one of the node's replicas.
     fn explain_node(&self, loads: &Loads<'_>, at: usize, of_copy: bool, reasons: &mut Vec<Reason>) {
         let known = &self.input.nodes[at];
         let node = || known.id.clone();
@@ -159,7 +159,8 @@ impl PlanRecord {
         };
         let before = loads.before[at];
         let after = loads.after[at];
-        // A plan may replace some replicas of a node that is down. Only the rest waits for it.
+        // A plan may replace some replicas of a node that is down. Only the remaining replicas wait
+        // for the node to return.
         if self.is_awaited(at) && after == before && !of_copy {
             reasons.push(Reason::AwaitsReturn { node: node() });
         }
@@ -249,7 +250,7 @@ impl fmt::Display for Explanation {
         }
         let mut pinned = BTreeSet::new();
         for reason in self.placed.iter().flat_map(|placed| &placed.reasons) {
-            // Every member of the row has this reason.
+            // Every member of the row has this reason, so print it only once.
             if matches!(reason, Reason::PinnedRow { partition } if !pinned.insert(*partition)) {
                 continue;
             }

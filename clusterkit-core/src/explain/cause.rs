@@ -75,7 +75,8 @@ pub enum Cause {
     WeightZero,
     /// The node is joining and has not caught up with the Raft log yet.
     Joining,
-    /// The node was down for longer than the repair delay, so its replicas are rebuilt on other nodes.
+    /// The node was down for longer than the repair delay, so its replicas are rebuilt on other
+    /// nodes.
     Evicted,
     /// The node is no longer a member.
     Gone,

@@ -67,7 +67,8 @@ impl PlanHistory {
         self.apply_with(state, at, command, true)
     }
 
-    /// [`Self::apply`]. Without `returns_events`, [`Applied::events`] is empty.
+    /// Applies the command like [`Self::apply`]. If `returns_events` is false, [`Applied::events`]
+    /// is empty.
     pub fn apply_with(
         &mut self,
         state: &mut ClusterState,
@@ -75,8 +76,8 @@ impl PlanHistory {
         command: &Command,
         returns_events: bool,
     ) -> Result<Applied, Rejected> {
-        // Applying a plan changes the state that the plan was computed from, so the record comes
-        // first.
+        // Applying a plan changes the state that the plan was computed from, so the record must be
+        // made first.
         let record = PlanRecord::of_command(state, at, command);
         let applied = state.apply_with(at, command, returns_events)?;
         if let Some(record) = record.filter(PlanRecord::changes_anything) {

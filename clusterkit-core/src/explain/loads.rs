@@ -11,11 +11,12 @@ use crate::placement::{self, NodeShare, Rows, Shares};
 /// Loads and shares, indexed by position in the record's input.
 pub(super) struct Loads<'a> {
     record: &'a PlanRecord,
-    /// The shares that bound the plan. While work is paused, that of a node is what it holds.
+    /// The shares that bound the plan. While work is paused, a node's share is the number of
+    /// replicas that it holds.
     pub(super) shares: Shares,
-    /// What nodes should hold without outages and pauses.
+    /// The shares that the nodes should hold if there were no outages and no paused work.
     pub(super) fair: Shares,
-    /// Whether some copies wait for absent nodes, which then count as present.
+    /// Whether some new replicas wait for absent nodes. Those nodes then count as present.
     pub(super) awaits: bool,
     /// Replicas per node before and after the plan.
     pub(super) before: Vec<u32>,
@@ -56,7 +57,8 @@ impl<'a> Loads<'a> {
         })
     }
 
-    /// Returns how many nodes hold one replica more than their floor, where shares are not whole.
+    /// Returns how many nodes have a fractional share and hold one replica more than the floor of
+    /// that share.
     pub(super) fn ceil_holders(&self) -> u32 {
         let above = |(share, &load): (&Option<NodeShare>, &u32)| {
             share.is_some_and(|share| share.floor + 1 == share.ceil && load == share.ceil)

@@ -2,8 +2,8 @@
 //!
 //! The functions compare the input of the plan with its result. They check the causes in the order
 //! in which placement weighs them: members that no longer take data, missing replicas, zones,
-//! shares, and last chains of moves. [`Reason::WouldCost`] is given only if the certificate proves
-//! it.
+//! shares, and finally chains of moves. [`Reason::WouldCost`] is given only if the certificate
+//! proves it.
 
 use alloc::vec::Vec;
 
@@ -231,9 +231,9 @@ impl Pair<'_> {
         }
     }
 
-    /// Returns how many more copies than this plan every placement needs that puts the partition on
-    /// this node. The number is a lower bound from the prices of the certificate; `None` without a
-    /// valid certificate.
+    /// Returns how many extra copies, compared with this plan, any placement needs if it puts the
+    /// partition on this node. The number is a lower bound from the prices of the certificate;
+    /// `None` without a valid certificate.
     ///
     /// At the certificate's prices the rows are independent, and every row of the plan is a
     /// cheapest one. A row that must contain this node costs at least the price of the node plus
@@ -260,7 +260,8 @@ impl Pair<'_> {
         u32::try_from((forced - chosen).max(0)).ok()
     }
 
-    /// Tells whether the node at `at` gets no copy because it is absent or nearly full, and has none.
+    /// Returns whether the node at `at` has no replica of the partition, and gets none because it
+    /// is absent or nearly full.
     fn is_spared(&self, at: usize) -> bool {
         let node = u16::try_from(at).unwrap_or(crate::placement::NO_NODE);
         let known = &self.record.input.nodes[at];
@@ -349,7 +350,8 @@ impl Pair<'_> {
             rows.contains(self.row, old) && known.is_some_and(|node| node.may_be_primary)
         });
         if could_stay.is_some() && !input.preferred.is_empty() {
-            // Not for the number of primaries: the node joins, or gets the partition back.
+            // The primary does not change to balance the number of primaries: the new primary is
+            // joining, or gets the partition back.
             return;
         }
         let stayed = could_stay.and_then(|old| Some((usize::from(old), id(old)?)));

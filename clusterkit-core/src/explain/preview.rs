@@ -18,7 +18,7 @@ use crate::config::ConfigError;
 use crate::id::{Epoch, NodeId, PartitionId};
 use crate::pause::Work;
 
-/// The most nodes for which a preview lists [`Limit::MovesPerNode`].
+/// The maximum number of nodes for which a preview lists [`Limit::MovesPerNode`].
 pub const LIMITS_NAMED_MAX: usize = 16;
 
 /// Changes that a plan would make.
@@ -101,7 +101,8 @@ pub struct NodeLoad {
     pub primaries_ceil: u32,
 }
 
-/// A limit that applies to a plan. In JSON `limit` names it, with the values beside it.
+/// A limit that applies to a plan. In JSON, the field `limit` names the variant, and the variant's
+/// values are sibling fields.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "limit", rename_all = "snake_case")]
@@ -119,7 +120,8 @@ pub enum Limit {
     Overloaded,
     /// Some partitions have no member that may be primary.
     WithoutPrimary { partitions: u32 },
-    /// Some nodes have more or fewer primaries than their share, because the replica placement leaves no choice.
+    /// Some nodes have more or fewer primaries than their share, because the replica placement
+    /// leaves no choice.
     PrimaryBounds { partitions: u32 },
     /// More partitions change their members than may move at once.
     MovesInFlight { partitions: u32, at_most: u32 },
@@ -129,7 +131,8 @@ pub enum Limit {
         copies: u32,
         at_most: u32,
     },
-    /// The solver gave up: the placement is valid and balanced, but the plan may copy more than needed.
+    /// The solver gave up: the placement is valid and balanced, but the plan may copy more than
+    /// needed.
     Fallback,
     /// An operator has paused this kind of work, so some partitions do not move.
     Paused { work: Work, partitions: u32 },

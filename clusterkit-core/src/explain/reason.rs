@@ -1,7 +1,7 @@
 //! [`Reason`]: one cause of a placement, together with its values.
 //!
-//! Applications match on the variant. The text is for operators and includes the same values. `pair.rs`
-//! and `answer.rs` determine which reasons apply.
+//! Applications match on the variant. The text is for operators and includes the same values.
+//! `pair.rs` and `answer.rs` determine which reasons apply.
 
 use core::fmt;
 
@@ -13,7 +13,8 @@ use crate::pause::Work;
 use crate::placement::ShareBound;
 use crate::text::escaped;
 
-/// One cause of a placement. In JSON `reason` names it, with the values beside it.
+/// One cause of a placement. In JSON, the field `reason` names the variant, and the variant's
+/// values are sibling fields.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "reason", rename_all = "snake_case")]
@@ -24,9 +25,11 @@ pub enum Reason {
     TakesNothing { node: NodeId, cause: Cause },
     /// The node is down. Its replicas are not replaced until the repair delay expires.
     AwaitsReturn { node: NodeId },
-    /// The node is down and expected back, or nearly full: it keeps its replicas, and new replicas go to other nodes.
+    /// The node is down and expected back, or nearly full: it keeps its replicas, and new replicas
+    /// go to other nodes.
     NothingNew { node: NodeId },
-    /// The replicas that the node should hold by its weight, and those that it holds.
+    /// The number of replicas that the node should hold by its weight, and the number that it
+    /// holds.
     Share {
         node: NodeId,
         weight: u32,
@@ -66,7 +69,8 @@ pub enum Reason {
     Tolerance { permille: u32 },
     /// Pinned partitions stay on the node, regardless of balance.
     Pinned { node: NodeId, partitions: u32 },
-    /// The number of partitions that the node is primary of, and the number that it should be.
+    /// The number of partitions that the node is primary of, and the number that it should be
+    /// primary of.
     Primaries {
         node: NodeId,
         before: u32,
@@ -83,7 +87,8 @@ pub enum Reason {
     UnderReplicated { wanted: u32, nodes: u32 },
     /// The cluster has fewer zones than replicas of a partition, so zones hold several replicas.
     ZoneCap { zones: u32, per_zone: u32 },
-    /// The solver gave up: the placement is valid and balanced, but the plan may copy more than needed.
+    /// The solver gave up: the placement is valid and balanced, but the plan may copy more than
+    /// needed.
     Fallback,
     /// The node already had the replica, and keeping it costs nothing.
     KeptForFree {

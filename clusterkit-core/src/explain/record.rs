@@ -117,8 +117,9 @@ impl PlanRecord {
 
     /// Computes the placement again with `strategy`.
     ///
-    /// The result equals [`Self::placement`] if `strategy` is the one that computed it. It differs
-    /// if that result had failed verification, because the record then contains the systematic layout.
+    /// The result equals [`Self::placement`] if `strategy` is the one that computed the plan. It
+    /// differs if the strategy's original result failed verification, because the record then
+    /// contains the systematic layout.
     ///
     /// # Errors
     /// [`PlacementError`] when the input is beyond a limit of the strategy.
@@ -145,7 +146,8 @@ impl PlanRecord {
             || after.members(at).any(|node| !before.contains(at, node))
     }
 
-    /// Tells whether some copies wait for absent nodes, because no other node can take them.
+    /// Returns whether some new replicas wait for absent nodes, because no other node can take
+    /// them.
     pub(super) fn awaits(&self) -> bool {
         let before = &self.input.current;
         let after = &self.placement.rows;

@@ -1,4 +1,4 @@
-//! Tests of the answers that small plan records give.
+//! Tests of the explanations for small plan records.
 
 use alloc::string::{String, ToString};
 use alloc::vec;
@@ -327,7 +327,7 @@ fn only_the_copies_that_a_node_keeps_wait_for_its_return() {
         let waits = Reason::AwaitsReturn { node: id("a") };
         let is_kept = copy.outcome == Outcome::Kept;
         assert_eq!(copy.reasons.contains(&waits), is_kept, "{copy:?}");
-        // What a plan would do is not told as if it had happened.
+        // The text does not present what a plan would do as if it had already happened.
         let moves = |placed: &Placed| placed.outcome != Outcome::Kept;
         let is_warned = answer
             .to_string()

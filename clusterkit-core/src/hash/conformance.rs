@@ -8,7 +8,8 @@ use super::custom::{PROBE_COUNTS, PROBE_KEYS, padded_name};
 use super::{HashConfig, KeyHasher};
 use crate::limits::ConfigError;
 
-/// With this many keys for each partition, a uniform hash practically never fails the check of the spread.
+/// With this many keys for each partition, a uniform hash practically never fails the check for an
+/// even distribution.
 const KEYS_PER_PARTITION_MIN: usize = 32;
 
 /// The largest load of a partition, as a multiple of the mean.
@@ -16,12 +17,12 @@ const SKEW_MAX: usize = 3;
 
 /// Checks that `hasher` is fit for a cluster with `partition_count` partitions. Call it in a test.
 ///
-/// `keys` are typical keys of the application, at least 32 for each partition. If the hasher keeps related keys
-/// together, pass one of each group.
+/// `keys` are typical keys of the application, at least 32 for each partition. If the hasher keeps
+/// related keys together, pass one key of each group.
 ///
 /// - The name is valid.
-/// - A key has the same hash and partition in every call. One process cannot show that other machines agree; a cluster
-///   compares [fingerprints](super::CustomHash) for that.
+/// - A key has the same hash and partition in every call. One process cannot show that other
+///   machines agree; a cluster compares [fingerprints](super::CustomHash) for that.
 /// - Every partition is below the count, also for other counts and for empty, long and binary keys.
 /// - Every partition gets some of `keys`, and none more than three times the mean.
 ///
@@ -29,7 +30,7 @@ const SKEW_MAX: usize = 3;
 /// [`ConfigError`] naming the first violation, or the argument that is out of bounds.
 ///
 /// # Panics
-/// If `hasher` does.
+/// If `hasher` panics.
 pub fn check_hasher<K: AsRef<[u8]>>(
     hasher: &dyn KeyHasher,
     partition_count: u32,

@@ -21,7 +21,8 @@ pub(super) const PREFIX: &str = "custom:";
 
 const NAME_MAX_BYTES: usize = 64;
 
-/// The inputs of a fingerprint. Clusters store it, so the keys and the counts must never change.
+/// The inputs of a fingerprint. Clusters store the fingerprint, so the keys and the counts must
+/// never change.
 pub(super) const PROBE_KEYS: [&[u8]; 10] = [
     b"",
     b"a",
@@ -36,15 +37,17 @@ pub(super) const PROBE_KEYS: [&[u8]; 10] = [
 ];
 pub(super) const PROBE_COUNTS: [u32; 4] = [1, 7, 256, 65_536];
 
-/// The identity of an application's [`KeyHasher`] and, in a process that has it, the function.
+/// The identity of an application's [`KeyHasher`]. In a process that has the hasher, the value also
+/// holds the hash function.
 ///
-/// The cluster stores and publishes the identity as `custom:NAME:REDUCTION:FINGERPRINT`. The fingerprint is a checksum
-/// of the results for a few fixed keys: it tells most functions with the same name apart. A decoded value has no
-/// function, and is equal to the original.
+/// The cluster stores and publishes the identity as `custom:NAME:REDUCTION:FINGERPRINT`. The
+/// fingerprint is a checksum of the results for a few fixed keys: it tells most functions with the
+/// same name apart. A decoded value has no function, and is equal to the original.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct CustomHash {
-    /// Padded with zeros. It is inline, and `function` is a reference, because [`HashAlgorithm`] is `Copy`.
+    /// The name, padded with zeros. It is stored inline, and `function` is a reference, because
+    /// [`HashAlgorithm`] is `Copy`.
     name: [u8; NAME_MAX_BYTES],
     pub(super) reduction: Reduction,
     fingerprint: u32,
@@ -106,7 +109,7 @@ impl CustomHash {
     fn function(&self) -> &dyn KeyHasher {
         match self.function {
             Some(function) => function,
-            // Any other hash would send the key to a node that does not have it.
+            // Falling back to another hash would send the key to a node that does not hold it.
             None => panic!(
                 "cannot map a key without the key hasher `{}`: use the topology of a node or \
                  client that has it",
@@ -130,10 +133,12 @@ impl HashAlgorithm {
         }
     }
 
-    /// Checks that a process with the key hasher `own`, or with none, can use a cluster with this algorithm.
+    /// Checks that a process with the key hasher `own`, or with none, can use a cluster with this
+    /// algorithm.
     ///
     /// # Errors
-    /// [`ConfigError`] if the hasher is missing, is another one, or if the algorithm is built in.
+    /// [`ConfigError`] if the process lacks the cluster's hasher, has a different one, or has a
+    /// hasher although the algorithm is built in.
     pub fn check_key_hasher(self, own: Option<CustomHash>) -> Result<(), ConfigError> {
         if self.custom() == own {
             return Ok(());

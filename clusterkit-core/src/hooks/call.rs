@@ -67,8 +67,8 @@ impl HookKind {
         }
     }
 
-    /// Returns the hook for `kind`, if there is one. Returns `None` for changes of partitions, because each
-    /// change is a call of its own.
+    /// Returns the hook for `kind`, if there is one. Returns `None` for changes of partitions,
+    /// because each change is a call of its own.
     #[must_use]
     pub const fn of<N>(kind: &EventKind<N>) -> Option<Self> {
         Some(match kind {
@@ -99,7 +99,7 @@ pub struct EventsMissed {
 }
 
 impl EventsMissed {
-    /// Returns the events from `from` to `to`.
+    /// Returns the range of missed events from `from` to `to`.
     #[must_use]
     pub const fn new(from: EventSeq, to: EventSeq) -> Self {
         Self { from, to }
@@ -119,8 +119,8 @@ pub struct Change {
 }
 
 impl Change {
-    /// Resolves `change`, decided at `at`, for the hooks of `me`. Returns `None` when the record of its target
-    /// has been deleted since.
+    /// Resolves `change`, decided at `at`, for the hooks of `me`. Returns `None` when the record of
+    /// its target has been deleted since.
     #[must_use]
     pub fn resolve(
         change: &PartitionChanged,
@@ -134,14 +134,16 @@ impl Change {
         Some(Self { at, local, change })
     }
 
-    /// Returns the stage that stays open until this node acknowledges it, and the meaning of that acknowledgement.
+    /// Returns the stage that stays open until this node acknowledges it, and the meaning of that
+    /// acknowledgement.
     #[must_use]
     pub fn asks_for(&self) -> Option<(OpenStage, HookAck)> {
         let answer = HookAck::to(self.change.stage).filter(|_| self.local)?;
         Some(((self.change.partition, self.change.stage_id), answer))
     }
 
-    /// Replaces the holders, the primary and their epoch by the current ones, for a delayed or retried call.
+    /// Replaces the sources, the new primary and the epoch with their current values, for a delayed
+    /// or retried call.
     pub(super) fn refresh(&mut self, state: &ClusterState) {
         let Some(partition) = state.partition(self.change.partition) else {
             return;
@@ -167,8 +169,8 @@ pub enum DueCall {
 }
 
 impl DueCall {
-    /// Resolves the nodes of `event`. Returns `None` when the record of the node has been deleted since, and for
-    /// events without a hook. [`Change::resolve`] handles changes of partitions.
+    /// Resolves the nodes of `event`. Returns `None` when the record of the node has been deleted
+    /// since, and for events without a hook. [`Change::resolve`] handles changes of partitions.
     #[must_use]
     pub fn resolve(event: &Event, state: &ClusterState) -> Option<Self> {
         HookKind::of(&event.kind)?;
@@ -202,8 +204,8 @@ impl HookAck {
         }
     }
 
-    /// Returns whether the call is obsolete once its stage has ended. It is then cancelled, and it is not repeated
-    /// for the same stage after a restart.
+    /// Returns whether the call is obsolete once its stage has ended. It is then cancelled, and it
+    /// is not repeated for the same stage after a restart.
     #[must_use]
     pub(crate) const fn ends_with_stage(self) -> bool {
         matches!(self, Self::Synced | Self::WorkEnded)
@@ -220,8 +222,9 @@ impl HookAck {
         })
     }
 
-    /// Returns whether the hook should still be called. Deleting a replica is still correct when its stage was closed
-    /// for another reason, but not when this node is to hold the partition again.
+    /// Returns whether the hook should still be called. Deleting a replica is still correct when
+    /// its stage was closed for another reason, but not when this node is to hold the partition
+    /// again.
     #[must_use]
     pub fn is_wanted(self, state: &ClusterState, me: RaftId, open: OpenStage) -> bool {
         let (id, stage) = open;
@@ -233,7 +236,8 @@ impl HookAck {
     }
 }
 
-/// The acknowledgements of this node that the cluster has not applied yet. Proposing them is idempotent.
+/// The acknowledgements of this node that the cluster has not applied yet. Proposing them is
+/// idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "the driver proposes both")]
 pub struct HookAcks {

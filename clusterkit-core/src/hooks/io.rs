@@ -1,4 +1,5 @@
-//! The limits, call outcomes and statistics that [`HookOrder`](super::HookOrder) exchanges with its driver.
+//! The limits, call outcomes and statistics that [`HookOrder`](super::HookOrder) exchanges with its
+//! driver.
 
 use crate::id::Epoch;
 
@@ -20,12 +21,13 @@ pub enum End {
     Done,
     /// The replica has caught up, and the primary of this epoch has admitted it.
     Admitted(Epoch),
-    /// The hook has returned, and the application acknowledges later. The driver reports that as a second outcome of
-    /// the same call.
+    /// The hook has returned, and the application acknowledges later. The driver reports that as a
+    /// second outcome of the same call.
     Later,
     /// The hook failed.
     Failed,
-    /// The driver has dropped the call, as requested by [`HookOutput::Cancel`](super::HookOutput::Cancel).
+    /// The driver has dropped the call, as requested by
+    /// [`HookOutput::Cancel`](super::HookOutput::Cancel).
     Cancelled,
 }
 
@@ -36,14 +38,15 @@ pub enum End {
     reason = "the driver publishes every figure"
 )]
 pub struct DispatchCounts {
-    /// Events that wait for their hook, or whose hook runs.
+    /// The number of events that wait for their hook, or whose hook is running.
     pub queued: u64,
-    /// Hooks that run.
+    /// The number of running hooks.
     pub running: u64,
     /// Stages that ended before their hook did.
     pub superseded: u64,
     /// Events in the ranges of [`EventsMissed`](super::EventsMissed).
     pub missed: u64,
-    /// Partitions whose hooks were called with the current state, because their events were dropped.
+    /// Partitions whose hooks were called with the current state, because their events were
+    /// dropped.
     pub recalled: u64,
 }

@@ -1,16 +1,18 @@
-//! [`HookOrder`]: schedules the application's hooks, and tracks the acknowledgements that the cluster still needs.
+//! [`HookOrder`]: schedules the application's hooks, and tracks the acknowledgements that the
+//! cluster still needs.
 //!
-//! Sans-IO. The driver passes every new state, makes the calls that [`HookOrder::poll`] returns, reports their
-//! outcomes, and proposes the acknowledgements ([`HookAcks`]). The embedded node and the simulator run the same state
-//! machine.
+//! Sans-IO. The driver passes every new state, makes the calls that [`HookOrder::poll`] returns,
+//! reports their outcomes, and proposes the acknowledgements ([`HookAcks`]). The embedded node and
+//! the simulator run the same state machine.
 //!
-//! Events wait in FIFO queues (*lanes*): one for each partition, and one for nodes and the cluster. Only the hook for
-//! the first event of a lane runs. Events that do not fit into the queues stay in the replicated state, so a slow
-//! hook blocks no other component.
+//! Events wait in FIFO queues (*lanes*): one for each partition, and one for nodes and the cluster.
+//! Only the hook for the first event of a lane runs. Events that do not fit into the queues stay in
+//! the replicated state, so a slow hook blocks no other component.
 //!
-//! The state retains a bounded number of events. If events of a partition were dropped, the scheduler resynchronises
-//! (*recalls*) the partition: it calls the hooks with the partition's current record, after it has consumed all
-//! remaining events about it. Invariant: until these calls have ended, the cursor stays before the first dropped event.
+//! The state retains a bounded number of events. If events of a partition were dropped, the
+//! scheduler resynchronises (*recalls*) the partition: it calls the hooks with the partition's
+//! current record, after it has consumed all remaining events about it. Invariant: until these
+//! calls have ended, the cursor stays before the first dropped event.
 
 mod call;
 mod io;
@@ -88,12 +90,12 @@ enum Lane {
     Partition(PartitionId),
 }
 
-/// How far the first event of a lane is.
+/// The progress of the first event in a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
-    /// It waits for the hook of another lane.
+    /// The event waits for a hook in another lane.
     Waiting,
-    /// It waits until fewer hooks run.
+    /// The event waits until the number of running hooks is below the concurrency limit.
     Ready,
     /// Its hook runs.
     Running(u64),
@@ -131,7 +133,7 @@ impl Item {
     }
 }
 
-/// The return of a node whose hook has not ended yet.
+/// A rejoin event whose hook has not ended yet.
 #[derive(Debug)]
 struct Rejoin {
     seq: EventSeq,
@@ -139,13 +141,13 @@ struct Rejoin {
     partitions: BTreeSet<PartitionId>,
 }
 
-/// An answer that the cluster has not applied yet.
+/// An acknowledgement that the cluster has not applied yet.
 #[derive(Debug)]
 struct Given {
     answer: HookAck,
-    /// The epoch of the primary that has admitted the copy, if one has.
+    /// The epoch of the primary that has admitted the replica, if a primary has done so.
     admitted_in: Option<Epoch>,
-    /// When it was last returned to the driver.
+    /// When the acknowledgement was last returned to the driver.
     sent_at: Option<Instant>,
 }
 
@@ -154,11 +156,12 @@ struct Given {
 pub struct HookOrder {
     me: RaftId,
     handles: BTreeSet<HookKind>,
-    /// Whether the hook for partitions also gets the changes that need no acknowledgement from this node.
+    /// Whether the hook for partitions also gets the changes that need no acknowledgement from this
+    /// node.
     observes: bool,
-    /// Whether a rejoin of this node asks it to delete its stale replicas: see `stale`.
+    /// Whether this node is asked to delete its stale replicas when it rejoins: see `stale`.
     cleans_up: bool,
-    /// Those cleanups, until they have ended.
+    /// The cleanups of stale replicas that have not ended yet.
     stale: StaleReplicas,
     limits: Limits,
     state: Arc<ClusterState>,
@@ -169,11 +172,14 @@ pub struct HookOrder {
     calls: u64,
     /// The last event taken from the state.
     taken: EventSeq,
-    /// The events that are delivered again if this process ends now, each with the number of reasons.
+    /// The events that are delivered again if this process ends now, each with its count of
+    /// unreleased `hold` calls.
     holding: BTreeMap<EventSeq, usize>,
-    /// The last event taken while some of its partition changes wait for room, and the position of the first of them.
+    /// The last event taken, while some of its partition changes still wait for room in the queues,
+    /// and the index of the first waiting change.
     changes: Option<(Arc<Event>, usize)>,
-    /// Events about nodes and the cluster that the state has dropped, and that wait for room here.
+    /// Events about nodes and the cluster that the state has dropped, and that wait for room in the
+    /// queues.
     others: VecDeque<Arc<Event>>,
     /// The partitions to recall, each with the first event that may have been dropped.
     recall: BTreeMap<PartitionId, EventSeq>,
@@ -182,16 +188,17 @@ pub struct HookOrder {
     open: BTreeSet<OpenStage>,
     given: BTreeMap<OpenStage, Given>,
     due: BTreeSet<OpenStage>,
-    /// The answers returned to the driver, in order of time.
+    /// The acknowledgements that were returned to the driver, oldest first.
     sent: VecDeque<(Instant, OpenStage)>,
     outputs: VecDeque<HookOutput>,
     figures: DispatchCounts,
 }
 
 impl HookOrder {
-    /// Returns the scheduler for the member `me`, which skips events up to `cursor`. `handles` has the hooks that
-    /// the application has registered. An application without [`HookKind::PartitionChange`] has nothing to copy, so
-    /// every stage is acknowledged immediately. Only [`HookAck::WorkEnded`] always needs a call.
+    /// Returns the scheduler for the member `me`, which skips events up to `cursor`. `handles` has
+    /// the hooks that the application has registered. An application without
+    /// [`HookKind::PartitionChange`] has nothing to copy, so every stage is acknowledged
+    /// immediately. Only [`HookAck::WorkEnded`] always needs a call.
     #[must_use]
     pub fn new(me: RaftId, cursor: EventSeq, handles: BTreeSet<HookKind>, limits: Limits) -> Self {
         Self {
@@ -221,15 +228,16 @@ impl HookOrder {
         }
     }
 
-    /// Declares whether the hook for partitions observes all changes. If not, it is called only for the stages that
-    /// this node has to acknowledge. Default `true`.
+    /// Declares whether the hook for partitions observes all changes. If not, it is called only for
+    /// the stages that this node has to acknowledge. Default `true`.
     #[must_use]
     pub const fn with_observer(mut self, observes: bool) -> Self {
         self.observes &= observes;
         self
     }
 
-    /// Returns the initial cursor of a member that has called no hook yet: it begins with its own admission.
+    /// Returns the initial cursor of a member that has called no hook yet: it begins with its own
+    /// admission.
     #[must_use]
     pub fn first_cursor(state: &ClusterState, me: RaftId) -> EventSeq {
         // The Raft id of a member is the log index of its admission.
@@ -265,7 +273,7 @@ impl HookOrder {
                     self.outputs.push_back(HookOutput::Cancel(id));
                 }
                 Progress::Pausing(until) => {
-                    // It is dropped when its turn comes.
+                    // Skip the backoff: `next_call` drops the obsolete call when its turn comes.
                     self.pauses.remove(&(until, lane));
                     queue.progress = Progress::Ready;
                     self.ready.push_back(lane);
@@ -285,7 +293,8 @@ impl HookOrder {
             }
             let queued = self.figures.queued;
             let next = self.outputs.pop_front().or_else(|| self.next_call());
-            // Calls that are not needed any more make room for further events.
+            // Dropping obsolete calls makes room for further events, so loop again if any were
+            // dropped.
             if next.is_some() || self.figures.queued == queued {
                 return next;
             }
@@ -338,7 +347,8 @@ impl HookOrder {
         !self.due.is_empty()
     }
 
-    /// Returns the acknowledgements to propose now. They are returned again every second until they are applied.
+    /// Returns the acknowledgements to propose now. They are returned again every second until they
+    /// are applied.
     pub fn answers(&mut self, now: Instant) -> HookAcks {
         let mut answers = HookAcks::default();
         for _ in 0..ANSWERS_MAX {
@@ -372,9 +382,9 @@ impl HookOrder {
 
     /// Returns the last event up to which no hook has to be called after a restart.
     ///
-    /// A stage in which this node copies a partition does not hold the cursor back: after a restart, the transfer is
-    /// requested again under a new stage. If the old stage had not ended, the hook may be called once more for that
-    /// one first.
+    /// A stage in which this node copies a partition does not hold the cursor back: after a
+    /// restart, the transfer is requested again under a new stage. If the old stage had not ended,
+    /// the hook may first be called once more for the old stage.
     #[must_use]
     pub fn cursor(&self) -> EventSeq {
         let oldest = self.holding.first_key_value();
@@ -387,13 +397,15 @@ impl HookOrder {
         self.figures
     }
 
-    /// Returns whether a call for this stage is queued or running, or its acknowledgement is not applied yet.
+    /// Returns whether a call for this stage is queued or running, or its acknowledgement is not
+    /// applied yet.
     #[must_use]
     pub fn works_on(&self, open: OpenStage) -> bool {
         self.open.contains(&open) || self.given.contains_key(&open)
     }
 
-    /// Continues what waits for the time.
+    /// Handles expired timers: makes failed hooks ready for a retry, and makes unapplied
+    /// acknowledgements due again.
     fn wake(&mut self, now: Instant) {
         while let Some(&(until, lane)) = self.pauses.first()
             && until <= now
@@ -417,15 +429,17 @@ impl HookOrder {
 
     fn take_events(&mut self) {
         let state = Arc::clone(&self.state);
-        // Taking events walks over all events after the position, so it waits for room for many.
+        // Taking events iterates over all events after `taken`, so wait until the queues have room
+        // for many.
         if self.figures.queued > self.limits.queue as u64 / 2 {
             return;
         }
-        // The oldest ones first. Events that the state drops in the meantime are recalled.
+        // Take the oldest events first. If the state drops events in the meantime, their partitions
+        // are recalled.
         self.take_changes(&state);
         self.recall(&state);
         self.take_others(&state);
-        // The state may have dropped further events while the others waited for room.
+        // The state may have dropped further events while the events in `others` waited for room.
         while self.others.is_empty()
             && let Some(dropped) = state.dropped_after(self.taken)
         {
@@ -447,7 +461,8 @@ impl HookOrder {
         self.recall(&state);
     }
 
-    /// Takes the events about nodes and the cluster that the state has dropped, while there is room.
+    /// Takes the events about nodes and the cluster that the state has dropped, while there is
+    /// room.
     fn take_others(&mut self, state: &ClusterState) {
         while self.has_room()
             && let Some(event) = self.others.pop_front()
@@ -502,7 +517,7 @@ impl HookOrder {
         }
     }
 
-    /// Returns whether `partition` may wait for an acknowledgement from this node.
+    /// Returns whether `partition` might be waiting for an acknowledgement from this node.
     fn has_open_stage(&self, partition: PartitionId) -> bool {
         self.state.partition(partition).is_some_and(|record| {
             let hands_over =
@@ -511,8 +526,9 @@ impl HookOrder {
         })
     }
 
-    /// Recalls partitions from the state while there is room. A partition waits until all remaining events about
-    /// it are taken, because they are older.
+    /// Recalls partitions from the state while the queues have room. A partition waits until all
+    /// remaining events about it have been taken, because those events are older than its current
+    /// record.
     fn recall(&mut self, state: &ClusterState) {
         if self.changes.is_some() {
             return;
@@ -543,7 +559,7 @@ impl HookOrder {
         let note = HookNote::Event(Arc::clone(event));
         self.outputs.push_back(HookOutput::Note(note));
         self.enqueue_event(event, state);
-        // Afterwards, so that the cleanups wait for the hook of the rejoin.
+        // The cleanups are enqueued after the event, so that they wait for the hook of the rejoin.
         self.clean_up_stale(event, state);
     }
 
@@ -595,7 +611,8 @@ impl HookOrder {
         }
         let concerned = self.rejoins.iter().filter(|r| r.concerns(&change, self.me));
         let after = concerned.map(|rejoin| rejoin.seq).max();
-        // After a restart, the process is asked again in any case. Other calls must be repeated.
+        // A call that ends with its stage is requested again after a restart in any case. Other
+        // calls must hold the cursor back, so that they are repeated.
         let held = !ends_with_stage;
         self.enqueue(
             seq,
@@ -666,7 +683,7 @@ impl HookOrder {
         }
     }
 
-    /// Returns the next call, if fewer hooks run than allowed.
+    /// Returns the next call, if the number of running hooks is below the concurrency limit.
     fn next_call(&mut self) -> Option<HookOutput> {
         while let Some(&lane) = self.ready.front() {
             let queue = self.lanes.get_mut(&lane)?;
@@ -701,7 +718,7 @@ impl HookOrder {
         None
     }
 
-    /// Removes the first event of `lane`, and lets those continue that waited for it.
+    /// Removes the first event of `lane`, and unblocks the events that waited for it.
     fn finish(&mut self, lane: Lane) {
         let Some(queue) = self.lanes.get_mut(&lane) else {
             return;
@@ -728,7 +745,7 @@ impl HookOrder {
         }
     }
 
-    /// Gives the answer, unless the cluster does not wait for it any more.
+    /// Queues the acknowledgement to be proposed, unless the cluster no longer waits for it.
     fn give(&mut self, open: OpenStage, answer: HookAck, admitted_in: Option<Epoch>) {
         if answer.is_awaited(&self.state, self.me, open) {
             let given = Given {
@@ -764,8 +781,8 @@ impl Rejoin {
     }
 }
 
-/// Returns the backoff after failure number `failures` of a hook. It doubles with each failure. Up to 100% of jitter is
-/// added, so that hooks that failed together are not retried together.
+/// Returns the backoff after failure number `failures` of a hook. It doubles with each failure. Up
+/// to 100% of jitter is added, so that hooks that failed together are not retried together.
 fn pause(me: RaftId, open: OpenStage, failures: u32) -> Duration {
     let pause = RETRY.0.saturating_mul(1 << failures.min(16)).min(RETRY.1);
     let who = (u64::from(open.0.0) << 32) ^ open.1.0;

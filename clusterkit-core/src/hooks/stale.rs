@@ -1,7 +1,8 @@
-//! Asks a node that returns to delete the replicas that were rebuilt elsewhere meanwhile.
+//! Asks a rejoining node to delete its replicas that were rebuilt on other nodes while it was down.
 //!
-//! The cluster opens no cleanup for a node that is down. So [`HookOrder`] derives one from each verdict
-//! [`CopyState::Foreign`] of the node's own rejoin. Nothing waits for its acknowledgement.
+//! The cluster opens no cleanup stage for a node that is down. So [`HookOrder`] derives a cleanup
+//! from each verdict [`CopyState::Foreign`] of the node's own rejoin. Nothing waits for the
+//! acknowledgement of such a cleanup.
 
 use alloc::collections::BTreeSet;
 
@@ -18,8 +19,9 @@ use crate::state::ClusterState;
 pub(super) struct StaleReplicas(BTreeSet<OpenStage>);
 
 impl StaleReplicas {
-    /// As [`HookAck::is_wanted`]. A returning node often gets its partitions back at once, so a derived cleanup also
-    /// runs before such a copy, which would otherwise merge into the stale data.
+    /// Like [`HookAck::is_wanted`], but a derived cleanup is also wanted if the partition is about
+    /// to be copied to this node again. A returning node often gets its partitions back at once,
+    /// and without the cleanup the new copy would merge into the stale data.
     pub(super) fn is_wanted(
         &self,
         answer: HookAck,
@@ -43,7 +45,8 @@ impl StaleReplicas {
 }
 
 impl HookOrder {
-    /// Declares whether a rejoin of this node asks it to delete its stale replicas. Default `false`.
+    /// Declares whether this node is asked to delete its stale replicas when it rejoins. Default
+    /// `false`.
     #[must_use]
     pub const fn with_stale_cleanup(mut self, cleans_up: bool) -> Self {
         self.cleans_up = cleans_up;
@@ -63,7 +66,8 @@ impl HookOrder {
             .filter(|replica| replica.verdict == CopyState::Foreign)
         {
             let open = (stale.partition, StageId(event.index.0));
-            // If the cluster has lost the partition, or may be about to, an operator could need this replica.
+            // If the cluster has lost the partition, or may be about to, an operator could need
+            // this replica.
             let is_served = |record: &&Partition| {
                 record.primary.is_some()
                     && state

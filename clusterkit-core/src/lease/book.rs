@@ -15,23 +15,26 @@ use crate::planted;
 use crate::state::ClusterState;
 use crate::time::Instant;
 
-/// How many requests of one process wait for a proof; the oldest are dropped.
+/// The maximum number of requests of one process that wait for a proof of leadership; the oldest
+/// are dropped.
 const PENDING_MAX: usize = 64;
 
-/// How many epochs wait for a proof. Later epochs are recorded once there is room.
+/// The maximum number of epochs that wait for a proof of leadership. Later epochs are recorded once
+/// there is room.
 const UNPROVEN_MAX: usize = 64;
 
-/// The term of the first leadership of a log.
+/// The term of the first leader of a Raft log.
 const FIRST_TERM: u64 = 1;
 
 /// The leases that a leader has granted. Empty while this process is not the leader.
 #[derive(Clone, Debug)]
 pub struct LeaseTable {
     timing: LeaseTiming,
-    /// The wait for the longest lease that any process may hold, if that is not one of `timing`.
+    /// The wait that covers the longest lease that any process may hold. It applies if it is longer
+    /// than the wait of `timing`.
     agreed_wait: Duration,
     era: Option<Era>,
-    /// Whether this process has formed the cluster and has not led yet since then.
+    /// Whether this process has bootstrapped the cluster and has not been the leader since then.
     founds: bool,
 }
 
@@ -41,7 +44,8 @@ struct Era {
     term: u64,
     /// When this process learned that it leads, which is after its election.
     since: Instant,
-    /// Whether every lease of an earlier leader that can still give tokens is covered by `holders`.
+    /// Whether `holders` covers every lease from an earlier leader under which ownership tokens can
+    /// still be issued.
     inherits_none: bool,
     /// The processes that may hold a lease of an earlier leader. `None` until
     /// [`LeaseTable::observe`] has seen a state in this leadership.
@@ -51,35 +55,36 @@ struct Era {
     /// The epoch that a process must have applied to get a lease: the highest fence that any leader
     /// has sent. `None` until [`LeaseTable::observe`] has seen a state in this leadership.
     floor: Option<Epoch>,
-    /// The epoch that this process had applied when the last round began that proved its
+    /// The epoch that this process had applied at the start of the last round that proved its
     /// leadership. Later epochs may come from the next leader.
     applied: Epoch,
-    /// The epochs applied since then, and when each was first seen.
+    /// The epochs that were applied after `applied`, and when each was first seen.
     unproven: VecDeque<(Instant, Epoch)>,
     /// The latest moment at which this leadership is proven.
     proven_at: Option<Instant>,
     /// The processes that may hold a live lease of this leader. Invariant: contains every process
-    /// that asked successfully within [`LeaseTable::wait`].
+    /// whose request was accepted within the last [`LeaseTable::wait`].
     holders: BTreeMap<(RaftId, Incarnation), Holder>,
-    /// When the first lease in `holders` ends, or earlier. No entry is dropped before.
+    /// A time no later than the first expiry of a lease in `holders`. No entry is swept before this
+    /// time.
     sweep_at: Instant,
     /// Cache of the lowest epoch in `holders`, because every request of every node needs it.
     lowest: Option<Lowest>,
     /// Nodes that are being marked down. They get no lease until the log has marked them down and
     /// up again.
     marking_down: BTreeMap<RaftId, MarkingDown>,
-    /// The epoch at which `marking_down` was last updated. The status of nodes changes only with the
-    /// epoch.
+    /// The epoch at which `marking_down` was last updated. The status of nodes changes only with
+    /// the epoch.
     looked: Option<Epoch>,
-    /// The epoch of the log about one lease ago. A process that has not applied it lags too far
-    /// behind.
+    /// The epoch that this leader had applied about one lease ago. A process that has not applied
+    /// it lags too far behind.
     due: Epoch,
     /// The next value of `due`, and when it was sampled.
     sampled: (Instant, Epoch),
 }
 
-/// The lowest epoch among holders with a possibly live lease. Invariant: equal to the minimum over
-/// all of them, until `until`.
+/// The lowest epoch among holders with a possibly live lease. Invariant: it equals the minimum over
+/// all of these holders until the time `until`.
 #[derive(Clone, Copy, Debug)]
 struct Lowest {
     released: Epoch,
@@ -91,7 +96,8 @@ struct Lowest {
 /// The processes to which earlier leaders may have granted leases.
 #[derive(Clone, Debug)]
 struct Inherited {
-    /// The processes that were live in the log, and have neither left a farewell nor become holders.
+    /// The processes that were live in the log, and have neither left a farewell nor become
+    /// holders.
     processes: BTreeSet<(RaftId, Incarnation)>,
     /// No process was replaced or removed after this epoch.
     replaced_at: Epoch,
@@ -113,19 +119,20 @@ impl Inherited {
 
 #[derive(Clone, Copy, Debug)]
 struct MarkingDown {
-    /// When the command to mark it down was last proposed.
+    /// When the command to mark the node down was last proposed.
     proposed_at: Instant,
     /// Whether the command was proposed more than once: an earlier proposal may still take effect.
     repeated: bool,
-    /// Whether the log has marked it down.
+    /// Whether the node has been marked down in the Raft log.
     marked: bool,
-    /// The log index of the command, once it is known. The applied states may skip the moment at which the
-    /// node was down.
+    /// The log index of the command, once it is known. The applied states may skip the moment at
+    /// which the node was down.
     committed_at: Option<LogIndex>,
 }
 
 impl Era {
-    /// Records that the lease which `process` may have from an earlier leader needs no wait of its own.
+    /// Records that this leader need not wait separately for a lease that `process` may hold from
+    /// an earlier leader.
     fn account_for(&mut self, process: (RaftId, Incarnation)) {
         if let Some(inherited) = &mut self.inherited {
             inherited.processes.remove(&process);
@@ -134,7 +141,7 @@ impl Era {
         }
     }
 
-    /// Returns when the first lease that is live at `now` ends.
+    /// Returns the earliest expiry among the leases that are live at `now`.
     fn first_over(&self, now: Instant, wait: Duration) -> Instant {
         let live = self.holders.values().map(|holder| holder.last + wait);
         let live = live.filter(|&over_at| now < over_at);
@@ -199,9 +206,10 @@ struct Holder {
     last: Instant,
     /// The highest epoch that it has reported as applied.
     released: Epoch,
-    /// The highest fence that it received with a grant.
+    /// The highest fence that this leader has sent to the process with a grant.
     told: Epoch,
-    /// Requests that no proof covers yet, and the last one that a proof covers.
+    /// The requests that no proof of leadership covers yet, and the last request that a proof
+    /// covers.
     pending: VecDeque<(u64, Instant)>,
 }
 
@@ -239,7 +247,7 @@ pub enum LeaseRefused {
 }
 
 impl LeaseTable {
-    /// Returns an empty book, for a process that is not the leader.
+    /// Returns an empty table, for a process that is not the leader.
     #[must_use]
     pub const fn new(timing: LeaseTiming) -> Self {
         Self {
@@ -250,7 +258,7 @@ impl LeaseTable {
         }
     }
 
-    /// Makes this leader wait for each lease for at least `wait`.
+    /// Makes this leader wait at least `wait` before it considers a lease expired.
     pub(crate) fn set_agreed_wait(&mut self, wait: Duration) {
         if core::mem::replace(&mut self.agreed_wait, wait) != wait
             && let Some(era) = &mut self.era
@@ -259,15 +267,15 @@ impl LeaseTable {
         }
     }
 
-    /// Records that this process has just bootstrapped the cluster. Its first leadership has no earlier
-    /// leader, so it waits for no old leases. A restarted process must not call this: the previous
-    /// process may have been the leader in the same term.
+    /// Records that this process has just bootstrapped the cluster. Its first leadership has no
+    /// earlier leader, so it waits for no old leases. A restarted process must not call this: the
+    /// previous process may have been the leader in the same term.
     pub const fn bootstrap(&mut self) {
         self.founds = true;
     }
 
-    /// Records that this process is the leader of `term`, learned at `now`. Idempotent. A new term is a new
-    /// leadership: another leader may have granted leases in between.
+    /// Records that this process is the leader of `term`, learned at `now`. Idempotent. A new term
+    /// is a new leadership: another leader may have granted leases in between.
     pub fn lead(&mut self, term: u64, now: Instant) {
         if self.era.as_ref().is_some_and(|era| era.term == term) {
             return;
@@ -319,7 +327,7 @@ impl LeaseTable {
         }
         if era.looked != Some(epoch) {
             era.looked = Some(epoch);
-            // A process ends its lease before it says goodbye.
+            // A process relinquishes its lease before it proposes its goodbye.
             let ended = |&(node, incarnation): &(RaftId, Incarnation)| {
                 let present = state.node(node).map(|node| node.incarnation);
                 present == Some(incarnation) && state.has_said_goodbye(node)
@@ -358,8 +366,8 @@ impl LeaseTable {
         }
     }
 
-    /// Handles the farewell of a process of `node`, received at `now`: the process has relinquished its
-    /// lease, or is proven dead. `state` is the state applied here.
+    /// Handles the farewell of a process of `node`, received at `now`: the process has relinquished
+    /// its lease, or is proven dead. `state` is the state applied here.
     pub(crate) fn handle_farewell(
         &mut self,
         node: RaftId,
@@ -454,8 +462,9 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the best grant for a process at `now`: for its newest request that a proof covers.
-    /// `None` when no request is covered or the node is being marked down.
+    /// Returns the best grant for a process at `now`, which is the grant for its newest request
+    /// that a proof of leadership covers. Returns `None` when no request is covered or the node is
+    /// being marked down.
     pub fn grant(
         &mut self,
         node: RaftId,
@@ -477,7 +486,8 @@ impl LeaseTable {
         // Keep this request: a second grant for it can carry a newer fence.
         holder.pending.retain(|(_, other)| *other >= received);
         holder.told = holder.told.max(fence);
-        // Later leases need this fence, because the process relies on it.
+        // Later leases are granted only to processes that have applied this fence, because the
+        // receiver of this grant relies on it.
         era.floor = era.floor.max(Some(fence));
         debug_assert!(received <= holder.last, "the wait covers each grant");
         debug_assert!(holder.told <= era.applied, "a fence is a proven epoch");
@@ -550,8 +560,8 @@ impl LeaseTable {
         ours.fold(era.since + self.predecessors_wait(), Instant::max)
     }
 
-    /// Returns whether `node` may be marked down at `now`: all leases that it may have been granted have
-    /// expired.
+    /// Returns whether `node` may be marked down at `now`: all leases that it may have been granted
+    /// have expired.
     #[must_use]
     pub(crate) fn may_commit_down(&self, node: RaftId, now: Instant) -> bool {
         self.over_at(node) <= now
@@ -587,8 +597,8 @@ impl LeaseTable {
     }
 
     /// Allows leases for `nodes` again: Raft definitely did not commit the last proposal to mark
-    /// them down. A node that was proposed earlier too gets none, because that proposal may still
-    /// take effect.
+    /// them down. A node that an earlier proposal also named still gets no lease, because that
+    /// proposal may still take effect.
     pub(crate) fn renew_again(&mut self, nodes: &[RaftId]) {
         let Some(era) = &mut self.era else { return };
         era.marking_down.retain(|node, marking_down| {
@@ -596,8 +606,8 @@ impl LeaseTable {
         });
     }
 
-    /// Returns the nodes that were proposed to be marked down so long ago that the proposal may be
-    /// lost. Propose them again, even if their heartbeats are back: they get no lease before that.
+    /// Returns the nodes whose `MarkDown` was proposed so long ago that the proposal may be lost.
+    /// Propose it again, even if their heartbeats have resumed: until then, they get no lease.
     #[must_use]
     pub fn unmarked(&self, now: Instant) -> Vec<RaftId> {
         let Some(era) = &self.era else {

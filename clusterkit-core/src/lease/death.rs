@@ -1,6 +1,8 @@
-//! Proof that a process is dead, from the lock of its data directory. [`super`] explains why it is sufficient.
+//! Proof that a process is dead, from the lock of its data directory. [`super`] explains why it is
+//! sufficient.
 //!
-//! The types are stored and sent as JSON, so that a supervisor needs no part of the node to read them.
+//! The types are stored and sent as JSON, so that a supervisor needs no part of the node to read
+//! them.
 
 use alloc::format;
 use alloc::string::String;
@@ -39,7 +41,7 @@ impl ProcessRecord {
         }
     }
 
-    /// Returns the notice if the caller, which has acquired the lock `held`, thereby knows that the process is dead.
+    /// Returns the death notice if acquiring the lock `held` proves that the process is dead.
     #[must_use]
     pub fn prove_death(&self, held: &LockId) -> Option<&DeathNotice> {
         let is_same_boot = held.boot == self.lock.boot;
@@ -50,7 +52,8 @@ impl ProcessRecord {
     }
 }
 
-/// The identity of a file lock. One kernel never grants locks with equal identities to two holders at once.
+/// The identity of a file lock. One kernel never grants locks with equal identities to two holders
+/// at once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LockId {
@@ -66,7 +69,8 @@ impl LockId {
     /// The file from which Linux reports the boot id.
     pub const BOOT_ID_PATH: &'static str = "/proc/sys/kernel/random/boot_id";
 
-    /// Returns the identity of a lock, or `None` if `boot` is blank: a sandbox may mask the boot id.
+    /// Returns the identity of a lock, or `None` if `boot` is blank: a sandbox may mask the boot
+    /// id.
     #[must_use]
     pub fn new(boot: &str, device: u64, inode: u64) -> Option<Self> {
         let boot = String::from(boot.trim());
@@ -78,7 +82,8 @@ impl LockId {
     }
 }
 
-/// The statement that a process is dead. The process prepares it itself, and it is sent only after its death.
+/// The statement that a process is dead. The process prepares it itself, and it is sent only after
+/// its death.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeathNotice {
@@ -107,7 +112,8 @@ impl DeathNotice {
         }
     }
 
-    /// Returns the text to sign. Nothing else that a node signs, in TLS or X.509, begins like it.
+    /// Returns the text to sign. No other data that a node signs, in TLS or X.509, has the same
+    /// prefix.
     #[must_use]
     pub fn statement(&self) -> String {
         let cluster = self.cluster;

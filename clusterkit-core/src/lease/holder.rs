@@ -28,7 +28,8 @@ pub struct Lease {
     next: u64,
     /// The last state that this process has applied.
     state: Arc<ClusterState>,
-    /// Lost ownerships whose work may still run. Each has the last epoch in which this process was the owner.
+    /// Lost ownerships whose work may still run. Each has the last epoch in which this process was
+    /// the owner.
     unended: BTreeMap<Ownership, Epoch>,
     pub(super) view: LeaseView,
 }
@@ -43,8 +44,9 @@ struct Asked {
 
 /// The part of a [`Lease`] from which ownership tokens are issued, together with the applied state.
 ///
-/// Threads that share the lease read a copy of this value. A reader must load this value and the state as one
-/// pair: a later state may not be replaced by an earlier one once a later lease is known.
+/// Threads that share the lease read a copy of this value. A reader must load this value and the
+/// state as one pair: once it has seen a later lease, it must not go back from a later state to an
+/// earlier one.
 #[derive(Clone, Debug)]
 pub struct LeaseView {
     me: RaftId,
@@ -54,10 +56,11 @@ pub struct LeaseView {
     sent: Option<(Instant, UnixMillis)>,
     /// How many times the lease has restarted after it had expired.
     begun: u64,
-    /// Whether the process has ended the lease itself.
+    /// Whether the process has relinquished the lease.
     ended: bool,
     fence: Epoch,
-    /// Partitions whose replica the application reported as lost, each with its epoch in the report.
+    /// Partitions whose replica the application reported as lost, each with its epoch in the
+    /// report.
     lost: BTreeMap<PartitionId, Epoch>,
 }
 
@@ -65,8 +68,8 @@ pub struct LeaseView {
 ///
 /// Expires at [`Self::valid_until`], or as soon as the node learns that the ownership changed. Call
 /// [`Lease::check`] before and after every action that must not happen twice. For storage that
-/// other processes can reach, use `(partition, epoch)` as the fencing token: it increases with every
-/// change of ownership.
+/// other processes can reach, use `(partition, epoch)` as the fencing token: it increases with
+/// every change of ownership.
 #[doc(alias = "fencing token")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
@@ -74,7 +77,8 @@ pub struct OwnershipToken {
     partition: PartitionId,
     epoch: Epoch,
     valid_until: Instant,
-    /// The lease from which it was made: see [`LeaseView::continue_with`].
+    /// Identifies the uninterrupted lease under which the token was issued: see
+    /// [`LeaseView::continue_with`].
     lease: u64,
 }
 
@@ -109,8 +113,8 @@ pub enum NoToken {
         /// The partition.
         partition: PartitionId,
     },
-    /// The lease has expired or was not granted yet: the leader is unreachable, or this node has not
-    /// caught up with the Raft log. A retry can succeed.
+    /// The lease has expired or was not granted yet: the leader is unreachable, or this node has
+    /// not caught up with the Raft log. A retry can succeed.
     #[error("the lease of this node has expired or was not granted yet")]
     LeaseExpired,
     /// The previous primary may still act, because the ownership changed recently. A retry can
@@ -127,14 +131,15 @@ pub enum NoToken {
         /// The epoch that every process with a possibly live lease has applied.
         fence: Epoch,
     },
-    /// Another node is about to take over the partition: in-flight work may finish, and no new work begins. Retry
-    /// when the topology has changed.
+    /// Another node is about to take over the partition: in-flight work may finish, and no new work
+    /// begins. Retry when the topology has changed.
     #[error("another node is taking over partition {partition} from this one")]
     HandingOver {
         /// The partition.
         partition: PartitionId,
     },
-    /// The application reported that its replica is lost, and the cluster has not replaced this primary yet.
+    /// The application reported that its replica is lost, and the cluster has not replaced this
+    /// primary yet.
     #[error("the replica of partition {partition} on this node is lost")]
     CopyLost {
         /// The partition.
@@ -155,8 +160,9 @@ pub enum NoToken {
 }
 
 impl Lease {
-    /// Returns a lease for the process `incarnation` of node `me` that is not granted yet. Each
-    /// grant lasts `lease` ([`super::LeaseTiming::lease`]), for which the leader must wait.
+    /// Returns a lease that is not granted yet, for the process `incarnation` of node `me`. Each
+    /// grant lasts for `lease` ([`super::LeaseTiming::lease`]), and the leader must wait for that
+    /// time to pass.
     #[must_use]
     pub fn new(me: RaftId, incarnation: Incarnation, lease: Duration) -> Self {
         Self {
@@ -189,8 +195,9 @@ impl Lease {
         &self.view
     }
 
-    /// Handles a newly applied state. Tokens for partitions that this node lost in it become invalid immediately.
-    /// Returns these ownerships: call [`Self::work_ended`] when no work runs under them.
+    /// Handles a newly applied state. Tokens for partitions that this node lost in that state
+    /// become invalid immediately. Returns the lost ownerships: call [`Self::work_ended`] when no
+    /// work runs under them any more.
     #[must_use]
     pub fn observe(&mut self, state: &Arc<ClusterState>) -> Vec<Ownership> {
         if state.applied() <= self.state.applied() {
@@ -223,8 +230,8 @@ impl Lease {
         }
     }
 
-    /// Returns the highest epoch such that this process works as primary only for partitions that it owns in that
-    /// epoch or a later one.
+    /// Returns the highest epoch such that this process works as primary only for partitions that
+    /// it owns in that epoch or a later one.
     #[must_use]
     pub fn released(&self) -> Epoch {
         planted!(ReleaseBeforeWorkEnds => return self.state.epoch());
@@ -237,15 +244,16 @@ impl Lease {
         self.next_request(now, None)
     }
 
-    /// Returns a request as [`Self::request`] does, for a lease that also expires by the wall clock: see
-    /// [`LeaseView::clock`].
+    /// Returns a request as [`Self::request`] does, for a lease that also expires by the wall
+    /// clock: see [`LeaseView::clock`].
     pub fn request_at(&mut self, now: Instant, wall: UnixMillis) -> LeaseRequest {
         self.next_request(now, Some(wall))
     }
 
     fn next_request(&mut self, now: Instant, wall: Option<UnixMillis>) -> LeaseRequest {
         if !self.is_live(now) {
-            // Work ends with its token, and never continues after that.
+            // Work stops when its token expires and never resumes, so no work runs under the lost
+            // ownerships any more.
             self.unended.clear();
         }
         self.next += 1;
@@ -270,13 +278,14 @@ impl Lease {
         }
     }
 
-    /// Handles a grant that arrived at `now`. Late, duplicate and foreign grants renew nothing.
+    /// Handles a grant that arrived at `now`. Late grants, duplicates and grants for another
+    /// process renew nothing.
     pub fn handle_grant(&mut self, grant: LeaseGrant, now: Instant) {
         let view = &mut self.view;
         if grant.incarnation != view.incarnation {
             return;
         }
-        // The fence stays true even if this grant renews nothing.
+        // The fence is valid even if this grant renews nothing.
         view.fence = view.fence.max(grant.fence);
         let asked = self.asked.iter().find(|asked| asked.number == grant.number);
         let Some(&Asked {
@@ -299,8 +308,8 @@ impl Lease {
         view.sent = wall.map(|wall| (sent, wall));
     }
 
-    /// Relinquishes the lease permanently: later grants do not renew it, no token is issued, and existing tokens
-    /// become invalid. A process calls this before it proposes its goodbye.
+    /// Relinquishes the lease permanently: later grants do not renew it, no token is issued, and
+    /// existing tokens become invalid. A process calls this before it proposes its goodbye.
     pub const fn end(&mut self) {
         self.view.ended = true;
     }
@@ -328,9 +337,9 @@ impl Lease {
         self.state.partitions().newer_than(fence).any(mine)
     }
 
-    /// Records that the application reports its replica of `partition` as lost, with the partition's `epoch`.
-    /// The lease issues no token for the partition until its ownership has changed: a primary without the
-    /// data must not serve it, and no other node may copy from it.
+    /// Records that the application reports its replica of `partition` as lost, with the
+    /// partition's `epoch`. The lease issues no token for the partition until its ownership has
+    /// changed: a primary without the data must not serve it, and no other node may copy from it.
     pub fn lose(&mut self, partition: PartitionId, epoch: Epoch) {
         self.view.lost.insert(partition, epoch);
     }
@@ -353,12 +362,13 @@ impl Lease {
 }
 
 impl LeaseView {
-    /// Returns the time against which to check this lease: `now`, or a later time if the wall clock has moved
-    /// further since the lease was requested. The monotonic clock may have stopped while the machine was suspended.
+    /// Returns the time against which to check this lease: `now`, or a later time if the wall clock
+    /// has moved further since the lease was requested. The monotonic clock may have stopped while
+    /// the machine was suspended.
     #[must_use]
     pub fn clock(&self, now: Instant, wall: UnixMillis) -> Instant {
         self.sent.map_or(now, |(sent, sent_wall)| {
-            // A step back could hide a suspend, so it counts as time that has passed.
+            // A backward step of the wall clock could hide a suspend, so it counts as elapsed time.
             let moved = wall.max(sent_wall).saturating_since(wall.min(sent_wall));
             now.max(sent + moved)
         })
@@ -411,7 +421,7 @@ impl LeaseView {
     ) -> Result<OwnershipToken, NoToken> {
         let not_primary = NoToken::NotPrimary { partition };
         let record = state.partition(partition).ok_or(not_primary)?;
-        // The log may name another process of this node as the present one.
+        // The replicated state may name another process of this node as the current one.
         let is_me = |node: &crate::node::Node| node.incarnation == self.incarnation;
         let present = state.node(self.me).is_some_and(|node| is_me(node));
         if record.primary != Some(self.me) || !present {
@@ -441,8 +451,9 @@ impl LeaseView {
         })
     }
 
-    /// Returns a newer token for work that began with `token` and has never been without one. Work that must not run
-    /// twice ends when it gets none.
+    /// Returns a newer token for work that began with `token`, provided that the ownership and the
+    /// lease have been continuous since then. Work that must not run twice stops when it gets no
+    /// new token.
     ///
     /// # Errors
     /// [`NoToken`] when the ownership is lost, or the lease expired in between.

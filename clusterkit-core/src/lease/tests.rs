@@ -1,4 +1,5 @@
-//! Tests of [`Lease`] and [`LeaseTable`]: small cases by hand, and the [`model`] of a whole cluster.
+//! Tests of [`Lease`] and [`LeaseTable`]: small cases by hand, and the [`model`] of a whole
+//! cluster.
 
 mod model;
 
@@ -87,7 +88,8 @@ fn at(ms: u64) -> Instant {
     Instant::from_millis(ms)
 }
 
-/// A formed cluster, the lease book of its leader, and the lease of the leader's node.
+/// Returns the log of a formed cluster, the lease table of its leader, and the lease of the
+/// leader's node.
 fn led() -> (Log, LeaseTable, Lease) {
     let log = Log::formed();
     let mut book = LeaseTable::new(LeaseTiming::LAN);
@@ -189,8 +191,8 @@ fn a_lease_counts_from_the_request_that_a_proof_covers() {
 #[test]
 fn only_the_first_leader_of_a_new_cluster_does_not_wait_for_old_leases() {
     let epoch = Log::formed().last().epoch();
-    // Checks the fence right after the process led in `terms`, one after the other. `founds`:
-    // whether it formed the cluster.
+    // Checks the fence right after the process became the leader of each of `terms` in turn.
+    // `founds` is set if the process bootstrapped the cluster.
     let check = |founds: bool, terms: &[u64], expected: Epoch| {
         let log = Log::formed();
         let mut book = LeaseTable::new(LeaseTiming::LAN);
@@ -238,7 +240,8 @@ fn a_leader_does_not_wait_for_old_leases_once_every_old_process_has_left_a_farew
         none,
         "one farewell is missing"
     );
-    // A new process of the first node is announced: the old one may not have applied that.
+    // A new process of the first node is announced: the old process may not have applied the
+    // announcement.
     log.restart(all[0]);
     let replaced = log.last().epoch();
     assert_eq!(
@@ -391,7 +394,7 @@ fn a_new_primary_gets_no_token_before_the_old_one_has_applied_the_change_and_end
     renew(&mut book, &mut old, &log, 2_042);
     renew(&mut book, &mut new, &log, 2_044);
     assert!(new.token(partition, at(2_045)).is_err());
-    // After its next request the new primary gets a token.
+    // After the old primary's next request, the new primary gets a token.
     old.work_ended(&lost);
     renew(&mut book, &mut old, &log, 2_050);
     renew(&mut book, &mut new, &log, 2_060);
@@ -420,7 +423,8 @@ fn a_process_that_lags_for_longer_than_a_lease_is_not_renewed() {
         if book.handle_request(&request, log.last(), at(ms)).is_err() {
             refused_at.get_or_insert(ms);
         }
-        // The last accepted request arrived at 1,900 ms; its lease is over after lease and margin.
+        // The last accepted request arrived at 1,900 ms; its lease has expired once the lease
+        // duration and the drift margin have passed.
         let fence = match ms {
             0..=1_000 => Epoch(0),
             1_100..=2_900 => before,
@@ -452,7 +456,8 @@ fn a_timing_with_a_value_out_of_range_is_refused() {
     assert_eq!(check(bold), Err(String::from(text)));
 }
 
-/// Lets the process that the log names for `node` request a lease, having applied `released`.
+/// Requests a lease as the current process of `node` in the log, reporting `released` as its
+/// applied epoch.
 fn request_as(book: &mut LeaseTable, log: &Log, node: RaftId, released: Epoch, ms: u64) {
     let request = LeaseRequest {
         node,

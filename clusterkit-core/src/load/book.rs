@@ -1,7 +1,8 @@
 //! [`LoadBook`]: the last samples of the whole cluster, on the leader.
 //!
-//! It keeps load by partition, not by node. The load of a node follows from the present primaries, so a handover shows
-//! at once, and is never made twice on old figures.
+//! The book keeps load by partition, not by node. The load of a node is derived from the current
+//! primaries, so a handover is reflected at once, and stale figures never cause the same handover
+//! twice.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -25,14 +26,15 @@ pub(super) const ROUND_SAMPLES: usize = 4;
 /// The number of samples whose totals are kept.
 const HISTORY: usize = 60;
 
-/// A node counts as nearly full from the first share of its capacity until it is below the second, in permille.
+/// The high and low watermarks, in permille of a node's capacity. A node counts as nearly full from
+/// when it reaches the first until it drops below the second.
 const FULL: (u32, u32) = (900, 800);
 
 /// What a leader knows of the load. Clones share the samples.
 #[derive(Clone, Debug)]
 pub struct LoadBook {
     pub(super) interval: Duration,
-    /// The newest is last.
+    /// The recent samples, the newest last.
     pub(super) samples: VecDeque<Arc<Sample>>,
     history: VecDeque<Point>,
     /// The last known size of the largest replica of each partition.
@@ -142,7 +144,8 @@ impl LoadBook {
             };
             nodes.insert(node, sample);
         }
-        // A missing report is a gap, not a zero.
+        // A missing report is not zero load: if the primary has not reported, the partition keeps
+        // its previous rate.
         for &(id, rate) in self
             .samples
             .back()
@@ -195,7 +198,7 @@ impl LoadBook {
         (!before.eq(nodes.iter().copied())).then_some(Command::SetNearlyFull { nodes, at })
     }
 
-    /// Returns how full `node` would be with `more` bytes, in permille of its capacity.
+    /// Returns how full `node` would be with `more` additional bytes, in permille of its capacity.
     pub(super) fn fill(&self, node: RaftId, more: u64) -> Option<u32> {
         let &(used, capacity) = self.disks.get(&node)?;
         Some(permille(used.saturating_add(more), capacity))

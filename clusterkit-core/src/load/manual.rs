@@ -9,8 +9,9 @@ use crate::command::Rejected;
 use crate::id::{PartitionId, RaftId};
 use crate::state::ClusterState;
 
-/// Returns the step that gives `to` the primary role of `partition`, or with `from` the replica of that node. Unless `to`
-/// has a replica, it copies that of the primary. Returns `None` if `to` is the primary already.
+/// Returns the step that gives `to` the primary role of `partition` or, if `from` is set, moves the
+/// replica on `from` to `to`. Without `from`, if `to` has no replica, the step moves the primary's
+/// replica to it. Returns `None` if `to` is the primary already.
 ///
 /// # Errors
 /// [`Rejected::BadTarget`] with the reason why the step cannot be taken now.

@@ -1,10 +1,12 @@
 //! Balancing by load: its settings, and the steps that it takes.
 //!
-//! Each quantity has one owner. The [placement](crate::placement) owns the number of replicas on each node. While
-//! balancing is on, the balancer owns the primaries: plans leave them where they are.
+//! Each quantity has one owner. The [placement](crate::placement) owns the number of replicas on
+//! each node. While balancing is on, the balancer owns the primaries: plans leave them where they
+//! are.
 //!
-//! Nodes count their work (`report`, `sketch`). The leader keeps the last samples (`book`), shows them (`summary`), and
-//! decides on steps (`round`, `swap`). Only steps enter the Raft log, never samples. `state/placing/load.rs` applies them.
+//! Nodes count their work (`report`, `sketch`). The leader keeps the last samples (`book`), shows
+//! them (`summary`), and decides on steps (`round`, `swap`). Only steps enter the Raft log, never
+//! samples. `state/placing/load.rs` applies them.
 
 mod book;
 mod manual;

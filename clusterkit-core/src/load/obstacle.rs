@@ -8,19 +8,19 @@ use crate::id::PartitionId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// One key has more load than a node should have. This is its partition.
+    /// One key has more load than a node should have. The value is the key's partition.
     HotKey(PartitionId),
     /// This partition has more load than a node should have.
     HotPartition(PartitionId),
     /// Balancing is off.
     Off,
-    /// An operator has paused balance.
+    /// An operator has paused balancing.
     Paused,
     /// The leader has too few samples, of the cluster or of this node.
     FewSamples,
     /// The cluster is carrying out a plan, or needs one.
     Plan,
-    /// Protected mode.
+    /// The cluster is in protected mode, because too many nodes are down.
     Protected,
     /// Each handover would wait until a slow node has applied it.
     SlowNode,
@@ -28,19 +28,19 @@ pub enum Obstacle {
     Idle,
     /// The node was not hot in enough samples.
     Recent,
-    /// The next round takes load from it.
+    /// The next round moves load away from the node.
     NextRound,
-    /// It has used the steps of a round.
+    /// The node has used up its budget of handovers for one round.
     Budget,
     /// The partitions that would help were moved a short time ago.
     Resting,
-    /// No other node can take over any of its partitions.
+    /// No other node can take over any of the node's partitions.
     NoInSyncReplica,
     /// A swap would help, but no disk has room for it.
     Disk,
     /// The cluster has too few partitions.
     FewPartitions,
-    /// The other replicas of its partitions are on busy nodes.
+    /// The other replicas of the node's partitions are on busy nodes.
     BusyReplicas,
 }
 

@@ -1,4 +1,5 @@
-//! [`LoadReport`]: what a node has counted since the leader last asked. `book.rs` collects the reports.
+//! [`LoadReport`]: what a node has counted since the leader last asked. `book.rs` collects the
+//! reports.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -27,7 +28,8 @@ pub struct LoadReport {
     pub keys: Vec<HotKey>,
 }
 
-/// Amounts of work. In a report they are totals. The leader turns them into rates: amounts per 1,000 seconds.
+/// Amounts of work. In a report they are totals. The leader turns them into rates: amounts per
+/// 1,000 seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
@@ -85,11 +87,11 @@ impl Counts {
 /// A frequent key of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotKey {
-    /// Its hash, under a seed that never leaves the process.
+    /// The hash of the key, with a seed that never leaves the process.
     pub id: u64,
     /// Its partition.
     pub partition: PartitionId,
-    /// Its share of the node's requests with a key, in permille.
+    /// The key's share of the node's requests that have a key, in permille.
     pub share: u32,
 }
 
@@ -109,7 +111,8 @@ impl Latencies {
         (shift * 8 + (micros >> shift)) as usize
     }
 
-    /// Returns the latency that `permille` of the requests stay within, to 7 %. `None` without requests.
+    /// Returns the latency quantile for `permille`, accurate to 7 %. Returns `None` if there were
+    /// no requests.
     #[must_use]
     pub fn quantile(&self, permille: u64) -> Option<Duration> {
         let all = self

@@ -1,8 +1,10 @@
-//! [`Round`]: one decision of the balancer, a pure function of the state and the samples. `swap.rs` adds the swaps.
+//! [`Round`]: one decision of the balancer, a pure function of the state and the samples. `swap.rs`
+//! adds the swaps.
 //!
-//! Every step for load lowers the sum of the squared loads. So under constant load the rounds end, and no placement
-//! recurs. A node starts to shed load when it was hot in all 12 samples, and any other condition must have held in 11.
-//! That keeps noise from moving much.
+//! Every step that is taken for load lowers the sum of the squared loads. So under constant load
+//! the rounds converge, and no placement recurs. A node starts to shed load when it was hot in all
+//! 12 samples, and every other condition must have held in 11 of them. That keeps noise from
+//! causing many moves.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
@@ -24,24 +26,26 @@ use crate::planted;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
-/// The number of handovers that one node takes part in, in one round.
+/// The maximum number of handovers that one node takes part in during one round.
 const HANDOVERS_PER_ROUND: u32 = 8;
 
 /// The number of samples for which a partition stays where a step has put it.
 const REST_SAMPLES: u32 = 40;
 
-/// The load of each node below which nothing is balanced: 10 requests a second.
+/// Nothing is balanced while the load per node is below this rate: 10 requests a second.
 const RATE_MIN: u64 = 10_000;
 
-/// A node below this part of its level takes primaries, in permille.
+/// A node takes over primaries while its load is below this fraction of its level (its load in a
+/// balanced cluster), in permille.
 const COLD: u64 = 750;
 
 /// The steps that the balancer takes next, and their effect.
 #[derive(Clone, Debug)]
 pub struct Round {
-    /// The steps. The two of a swap follow each other.
+    /// The steps. The two steps of a swap are adjacent.
     pub steps: Vec<LoadStep>,
-    /// Why the steps for load are not taken now. They are computed anyway if balancing is off or paused.
+    /// The reason why the steps for load are not taken now. They are computed even if balancing is
+    /// off or paused.
     pub waits: Option<Obstacle>,
     /// The effect on each node.
     pub nodes: BTreeMap<RaftId, Outlook>,
@@ -51,11 +55,11 @@ pub struct Round {
 /// The effect of a round on one node.
 #[derive(Clone, Copy, Debug)]
 pub struct Outlook {
-    /// Its load, in permille of its share.
+    /// The node's load before the steps, in permille of its share.
     pub before: u32,
-    /// The same after the steps.
+    /// The node's load after the steps, in permille of its share.
     pub after: u32,
-    /// Why it does not shed more load.
+    /// The reason why the node does not shed more load.
     pub obstacle: Obstacle,
 }
 
@@ -67,17 +71,19 @@ pub(super) struct Balancer<'a> {
     pub(super) steps: Vec<LoadStep>,
     /// The partitions that must not move.
     pub(super) resting: BTreeSet<PartitionId>,
-    /// The handovers that each node has left.
+    /// The number of handovers that each node may still take part in during this round.
     budget: Vec<u32>,
     /// The nodes that have swapped a replica, and those that could not for lack of room.
     pub(super) swapped: BTreeSet<usize>,
     pub(super) without_room: BTreeSet<usize>,
-    /// A node is hot above the first part of its level, and sheds load down to the second, in permille.
+    /// The high and low watermarks, in permille of a node's level. A node is hot above the first,
+    /// and sheds load down to the second.
     pub(super) marks: (u64, u64),
 }
 
 impl Round {
-    /// Decides the next round. `strategy` is that of the plans, which must not undo a swap.
+    /// Decides the next round. `strategy` is the placement strategy that computes plans; a plan
+    /// must not undo a swap.
     #[must_use]
     pub fn new(
         state: &ClusterState,
@@ -111,7 +117,8 @@ impl Round {
         balancer.finish(&before, None, |_| Obstacle::Resting)
     }
 
-    /// Returns the command that takes the steps, if any are to be taken now. `book` remembers which nodes are shedding.
+    /// Returns the command that takes the steps, if any are to be taken now. `book` remembers which
+    /// nodes are shedding.
     fn carry_out(
         self,
         state: &ClusterState,
@@ -121,7 +128,8 @@ impl Round {
         let mut steps = self.steps;
         match self.waits {
             None => book.shedding = self.shedding,
-            // A disk fills up without load, too.
+            // A disk can fill up without any load, so the steps that free disk space are still
+            // taken.
             Some(Obstacle::Idle | Obstacle::FewSamples | Obstacle::SlowNode) => {}
             Some(_) => steps.clear(),
         }
@@ -213,7 +221,7 @@ impl<'a> Balancer<'a> {
         round
     }
 
-    /// Takes the steps for load. Returns the nodes that were to shed load.
+    /// Takes the steps for load. Returns the nodes that were selected to shed load.
     fn balance(&mut self, may_swap: bool) -> BTreeSet<usize> {
         let (hot, warm) = self.marks;
         let sheds = |node: &usize| {
@@ -283,8 +291,9 @@ impl<'a> Balancer<'a> {
         mostly(|sample| self.table.nodes[node].load.samples[sample] > limit)
     }
 
-    /// Returns by how much moving `load` lowers the sum of squares, if that is worth a step. In 11 of 12 samples, `to`
-    /// would have stayed below `from` with `margin` percent of that load.
+    /// Returns by how much moving `load` from `from` to `to` lowers the sum of the squared loads,
+    /// if that is worth a step. One condition is that, in 11 of 12 samples, `to` would have stayed
+    /// less busy than `from` after receiving `margin` percent of that load.
     pub(super) fn gain(&self, load: &Series, margin: u64, from: usize, to: usize) -> Option<u128> {
         let source = &self.table.nodes[from].load;
         let target = &self.table.nodes[to].load;
@@ -294,7 +303,8 @@ impl<'a> Balancer<'a> {
         let gap = self
             .relative(from, source.mean.saturating_sub(half))
             .checked_sub(self.relative(to, target.mean + half))?;
-        // Where a node has very many partitions, all of them are small.
+        // If a node has very many partitions, all of them are small, so the minimum load for a step
+        // is lower.
         let least = 5_000.min(500_000 / self.table.nodes[from].primaries.len().max(1) as u64);
         let lowers = |sample: usize| {
             let after = target.samples[sample] + scaled(load.samples[sample], margin, 100);
@@ -318,7 +328,8 @@ impl<'a> Balancer<'a> {
         replicas.filter(|node| self.takes_part(*node))
     }
 
-    /// Returns the gain, the partition and the receiver of the best handover from `from` that `fits`.
+    /// Returns the gain, the partition and the receiver of the best handover from `from` that
+    /// `fits`.
     fn best_handover(
         &self,
         from: usize,
@@ -367,7 +378,7 @@ impl<'a> Balancer<'a> {
         }
     }
 
-    /// Returns the load that leaves `node` with its replica of `partition`.
+    /// Returns the load that moves away from `node` together with its replica of `partition`.
     pub(super) fn moved_with(&self, partition: PartitionId, node: usize) -> Series {
         let primary = self
             .state

@@ -1,4 +1,5 @@
-//! [`Sketch`]: finds the most frequent keys of a node in constant memory, by the Space-Saving algorithm.
+//! [`Sketch`]: finds the most frequent keys of a node in constant memory, by the Space-Saving
+//! algorithm.
 
 use alloc::vec::Vec;
 
@@ -9,7 +10,8 @@ use super::report::HotKey;
 use crate::collections::SharedSort as _;
 use crate::id::PartitionId;
 
-/// Every key with more than one part in this many has a counter.
+/// The number of counters. Every key with a share of more than `1 / COUNTERS` of the requests has a
+/// counter.
 const COUNTERS: usize = 64;
 
 /// The number of keys in a report.
@@ -35,12 +37,13 @@ struct Counter {
     partition: PartitionId,
     name: Vec<u8>,
     count: u64,
-    /// The part of `count` that earlier keys have left.
+    /// The part of `count` that was inherited from the keys that had this counter before.
     inherited: u64,
 }
 
 impl Sketch {
-    /// Creates an empty sketch. Unless it `keeps_names`, it knows a key only by its hash under `seed`.
+    /// Creates an empty sketch. Unless it `keeps_names`, it knows a key only by its hash under
+    /// `seed`.
     #[must_use]
     pub const fn new(seed: u64, keeps_names: bool) -> Self {
         Self {
@@ -50,7 +53,7 @@ impl Sketch {
         }
     }
 
-    /// Counts `key` so many times.
+    /// Adds `count` occurrences of `key`.
     pub fn add(&mut self, partition: PartitionId, key: &[u8], count: u64) {
         let id = xxh3_64_with_seed(key, self.seed);
         if let Some(known) = self.counters.iter_mut().find(|counter| counter.id == id) {

@@ -42,11 +42,11 @@ pub struct Summary {
 pub struct NodeSummary {
     /// The node.
     pub node: RaftId,
-    /// The load of its present primaries, in permille of its share.
+    /// The load of the partitions of which the node is currently primary, in permille of its share.
     pub load: u32,
     /// The number of its primaries.
     pub primaries: usize,
-    /// What it has measured. `None` if it has not reported.
+    /// The rates that the node has measured. `None` if it has not reported.
     pub rates: Option<Counts>,
     /// The latencies that it has measured.
     pub latencies: Latencies,
@@ -54,7 +54,7 @@ pub struct NodeSummary {
     pub bytes: Option<u64>,
     /// How many bytes of replicas it can hold.
     pub capacity: Option<u64>,
-    /// Why it is hot. `None` if it is not.
+    /// The reason why the node stays hot. `None` if it is not hot.
     pub obstacle: Option<Obstacle>,
 }
 
@@ -81,7 +81,8 @@ pub struct KeyLoad {
 }
 
 impl Summary {
-    /// Summarises the last samples. Without the next `round`, no node has an obstacle.
+    /// Summarises the last samples. `round` is the balancer's next round; if it is `None`, no node
+    /// has an obstacle.
     #[must_use]
     pub fn new(
         state: &ClusterState,

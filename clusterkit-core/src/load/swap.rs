@@ -1,6 +1,8 @@
-//! Swaps: two nodes exchange a heavy and a light replica. `round.rs` tries them last, because they copy data.
+//! Swaps: two nodes exchange a heavy and a light replica. `round.rs` tries them last, because they
+//! copy data.
 //!
-//! No node's number of replicas changes, and no row loses its spread over zones. So a plan has no reason to undo a swap.
+//! No node's number of replicas changes, and no row loses its spread over zones. So a plan has no
+//! reason to undo a swap.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -19,16 +21,19 @@ use crate::time::UnixMillis;
 /// How many replicas of a node, and how many other nodes, are tried.
 const TRIES: usize = 8;
 
-/// The least load that is worth a swap, in millionths of the level.
+/// The minimum load that is worth a swap, in millionths of the node's level (its load in a balanced
+/// cluster).
 const LOAD_MIN: u64 = 20_000;
 
-/// The loads of the two nodes must differ by this part of the load that a swap moves, in percent.
+/// The loads of the two nodes must differ by at least this percentage of the load that a swap
+/// moves.
 const MARGIN: u64 = 150;
 
-/// A swap leaves its receiver at most this full, or emptier than before, in permille.
+/// After a swap, the receiver's disk must be at most this full, in permille, or emptier than
+/// before.
 const FILL_MAX: u32 = 800;
 
-/// A node that is fuller than this swaps a large replica for a small one, in permille.
+/// A node whose disk is fuller than this, in permille, swaps a large replica for a small one.
 const FILL_HIGH: u32 = 850;
 
 /// Returns whether `partition` keeps its spread over zones if its replica on `from` moves to `to`.
@@ -46,7 +51,8 @@ pub(super) fn keeps_spread(
 }
 
 impl Balancer<'_> {
-    /// Lets each node whose disk fills up swap its largest replica for the smallest one of the emptiest node.
+    /// Lets each node whose disk fills up swap its largest replica for the smallest one of the
+    /// emptiest node.
     pub(super) fn swap_for_disks(&mut self) {
         let fill =
             |balancer: &Self, node: usize| balancer.book.fill(balancer.table.nodes[node].id, 0);
@@ -92,7 +98,7 @@ impl Balancer<'_> {
         }
     }
 
-    /// Takes the swap that lowers the load of `from` best.
+    /// Takes the swap that does most to lower the load of `from`.
     pub(super) fn swap_for_load(&mut self, from: usize) {
         let mut hottest = self.movable(from);
         hottest.sort_by_cached_key(|partition| Reverse(self.moved_with(*partition, from).mean));
@@ -183,7 +189,8 @@ impl Balancer<'_> {
             .filter(move |partition| fits(*partition, to, from))
     }
 
-    /// Returns whether both nodes have room for the swap. An unknown size is not zero, unless no node reports sizes.
+    /// Returns whether both nodes have room for the swap. An unknown size prevents the swap, unless
+    /// no node reports its disk usage.
     fn has_room(&self, heavy: PartitionId, light: PartitionId, from: usize, to: usize) -> bool {
         planted!(SwapIgnoresDisks => return true);
         let fits = |node: usize, comes, goes| {
@@ -191,7 +198,7 @@ impl Balancer<'_> {
             let comes = self.book.size(comes)?;
             let goes = self.book.size(goes)?;
             let (used, capacity) = *self.book.disks.get(&id)?;
-            // For a while, it has both replicas.
+            // During the swap, the node holds both replicas.
             let has_both = used.saturating_add(comes) < capacity;
             let ends_well = comes < goes || self.book.fill(id, comes - goes)? <= FILL_MAX;
             Some(has_both && ends_well)
@@ -200,7 +207,8 @@ impl Balancer<'_> {
         !are_known || (fits(to, heavy, light), fits(from, light, heavy)) == (Some(true), Some(true))
     }
 
-    /// Returns whether a plan would move more replicas after the steps than before, as that of a ring does.
+    /// Returns whether a plan would move more replicas after the steps than before them, as a plan
+    /// of a hash ring does.
     pub(super) fn is_undone_by(&self, strategy: &dyn PlacementStrategy, at: UnixMillis) -> bool {
         planted!(SwapIsOneWay => return false);
         let has_swaps = self.steps.iter().any(|step| step.is_copy);

@@ -1,4 +1,5 @@
-//! [`Table`]: the load of every partition and node in the last samples, on one scale. `round.rs` changes it step by step.
+//! [`Table`]: the load of every partition and node in the last samples, on one scale. `round.rs`
+//! changes it step by step.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -40,7 +41,7 @@ impl Series {
 pub(super) struct Holder {
     pub(super) id: RaftId,
     pub(super) load: Series,
-    /// 0 if the node may not be primary.
+    /// The node's weight, or 0 if the node may not be primary.
     pub(super) weight: u64,
     /// Whether it has reported in every sample.
     pub(super) is_measured: bool,
@@ -50,14 +51,15 @@ pub(super) struct Holder {
 /// The loads of one round.
 #[derive(Debug)]
 pub(super) struct Table {
-    /// In the order of their ids.
+    /// The nodes, sorted by id.
     pub(super) nodes: Vec<Holder>,
     pub(super) partitions: Vec<Series>,
     /// The mean load of the cluster before scaling, per 1,000 seconds.
     pub(super) rate: u64,
-    /// The sum of the mean loads, and of the weights.
+    /// The sum of the mean loads, and the sum of the weights.
     total: (u64, u64),
-    /// The same without the partitions that overload a node by themselves, and without one node for each of them.
+    /// The same sums as `total`, but without the partitions that overload a node by themselves, and
+    /// without one node for each of those partitions.
     level: (u64, u64),
 }
 
@@ -162,7 +164,8 @@ impl Table {
             .ok()
     }
 
-    /// Returns `load` in permille of the share of `node`. A node without a share is compared with the average one.
+    /// Returns `load` in permille of the share of `node`. For a node without a share, the average
+    /// share is used.
     pub(super) fn of_share(&self, node: usize, load: u64) -> u32 {
         let share = match self.nodes[node].weight {
             0 => self.total.0 / self.nodes.len() as u64,
@@ -191,7 +194,8 @@ impl Table {
             .unwrap_or(0)
     }
 
-    /// Returns the least imbalance that any placement can have: the mean, or the hottest partition.
+    /// Returns the lowest imbalance that any placement can have. It is set by the mean load or by
+    /// the hottest partition, whichever gives more.
     pub(super) fn bound(&self) -> u32 {
         let hottest = self
             .partitions

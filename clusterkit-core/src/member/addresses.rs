@@ -1,7 +1,8 @@
 //! [`Addresses`]: the current addresses of the members.
 //!
-//! A member that starts at another address announces it through Raft. Before that, the members have to find each
-//! other, so a newer address learned from another node overrides the one in the replicated state.
+//! A member that starts at another address announces it through Raft. Before that, the members have
+//! to find each other, so a newer address learned from another node overrides the one in the
+//! replicated state.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -17,7 +18,8 @@ use crate::state::ClusterState;
 pub struct Addresses(BTreeMap<RaftId, Peer>);
 
 impl Addresses {
-    /// Records where a member was found, unless `state` knows that process already. Returns whether anything changed.
+    /// Records where a member was found, unless `state` knows that process already. Returns whether
+    /// anything changed.
     pub fn find(&mut self, peer: &Peer, state: &ClusterState) -> bool {
         let Some(id) = peer.raft_id else { return false };
         let is_later = |node: &Node| {
@@ -65,7 +67,8 @@ impl Addresses {
         self.0.values().cloned().collect()
     }
 
-    /// Returns the address at which the member `id` was found, if it is not in the replicated state yet.
+    /// Returns the address at which the member `id` was found, if it is not in the replicated state
+    /// yet.
     #[must_use]
     pub fn found(&self, id: RaftId) -> Option<&Arc<str>> {
         self.0.get(&id).map(|peer| &peer.address)

@@ -1,7 +1,9 @@
-//! Admission: how the leader handles a join request, from a new node or from a new process of a member.
+//! Admission: how the leader handles a join request, from a new node or from a new process of a
+//! member.
 //!
-//! The leader first calls the node back at the address that it announced, so no node becomes a member that the
-//! others cannot reach. Then it makes sure that no earlier process of the node still runs.
+//! The leader first calls the node back at the address that it announced, so no node becomes a
+//! member that the others cannot reach. Then it makes sure that no earlier process of the node
+//! still runs.
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -24,7 +26,8 @@ use crate::node::{Node, NodeSpec, NodeStatus};
 use crate::planted;
 use crate::time::Instant;
 
-/// The most nodes that one leader admits at the same time. Others are told to ask again.
+/// The maximum number of nodes that one leader admits concurrently. Further nodes are told to
+/// retry.
 const AT_ONCE: usize = 64;
 
 impl Member {
@@ -66,7 +69,7 @@ impl Member {
             && self.state.node(node).is_none()
             && self.state.applied().0 >= node.0
         {
-            // Its key does not count any more, so it cannot be called back.
+            // The key of a former member is no longer trusted, so the node cannot be called back.
             return Some(self.dismiss(node, &Rejected::UnknownNode { node }));
         }
         let is_busy = self.admissions.open.len() >= AT_ONCE;
@@ -83,7 +86,8 @@ impl Member {
         self.outputs.push_back(Output::Answer { id, body });
     }
 
-    /// Handles the answer of the node that was asked for the candidate `id`, or its absence.
+    /// Handles the response, or the lack of one, to an `Identify` request that was sent for the
+    /// candidate `id`.
     pub(super) fn candidate_answered(
         &mut self,
         id: RequestId,
@@ -126,7 +130,7 @@ impl Member {
         self.advance_admission(id, request, next);
     }
 
-    /// Lets the candidate wait for its next step, or answers it.
+    /// Lets the candidate wait for its next step, or responds to its join request.
     fn advance_admission(
         &mut self,
         id: RequestId,
@@ -142,7 +146,7 @@ impl Member {
         }
     }
 
-    /// Checks that the candidate itself answered at the address that it announced.
+    /// Checks that the candidate itself responded at the address that it announced.
     fn verify(&self, spec: &NodeSpec, who: Result<Box<Greeting>, String>) -> Result<(), JoinReply> {
         let id = &spec.id;
         let address = spec.peer_address();
@@ -170,8 +174,9 @@ impl Member {
         Ok(())
     }
 
-    /// Asks whether the process that the log knows still answers at its address, although the member announces
-    /// another address. One of the two then runs on a copy of the data directory.
+    /// If the member announces a new address, checks whether its process in the replicated state
+    /// still responds at the old address. In that case, one of the two processes runs on a copy of
+    /// the data directory.
     fn look_for_original(
         &mut self,
         id: RequestId,
@@ -196,8 +201,8 @@ impl Member {
         }
     }
 
-    /// Proposes the candidate if that is safe now. For a member that runs again, the leader must first know which
-    /// other nodes run; it waits for that until `until`.
+    /// Proposes the candidate if that is safe now. For a restarted member, the leader must first
+    /// know which other nodes are running; it waits for that until the deadline `until`.
     fn judge(
         &mut self,
         id: RequestId,
@@ -215,9 +220,10 @@ impl Member {
         };
         let known = self.state.node(node);
         if request.catches_up && known.is_some_and(|known| known.incarnation == spec.incarnation) {
-            // It sends no reports yet. If it was marked down meanwhile, another announcement would mark it up, and
-            // its silence would soon mark it down again. It has answered the call back, and a large state may take it
-            // longer than the heartbeat timeout.
+            // The process is catching up and sends no heartbeats yet. If it was marked down
+            // meanwhile, another announcement would mark it up, and its silence would soon mark it
+            // down again. So record a sighting instead: the process has responded to the callback,
+            // and catching up on a large state may take longer than the heartbeat timeout.
             self.saw(node, spec.incarnation, time.now, time.now);
             return Err(JoinReply::Admitted {
                 cluster: self.settings.cluster,
@@ -242,15 +248,16 @@ impl Member {
         Ok(Step::Judgement { again_at, until })
     }
 
-    /// Counts an announcement as a sighting. The first heartbeat of the process waits for the log, and the timeout of its
-    /// predecessor may be about to expire.
+    /// Counts an announcement as a sighting. The process sends its first heartbeat only after it
+    /// has applied its announcement from the Raft log, and the heartbeat timeout of its predecessor
+    /// may be about to expire.
     fn saw_announcement(&mut self, node: RaftId, process: Incarnation, now: Instant) {
         planted!(AnnouncedIsSilent => return);
         self.saw(node, process, now, now);
     }
 
-    /// Looks again at the candidates that wait until this leader knows which members run. Returns when to do so
-    /// next.
+    /// Checks again the candidates that wait until this leader knows which members are running.
+    /// Returns the time of the next check.
     pub(super) fn admit_waiting(&mut self, time: Time) -> Instant {
         let again_at = |candidate: &Candidate| match candidate.waits_for {
             Step::Judgement { again_at, .. } => again_at,
@@ -270,7 +277,8 @@ impl Member {
         next.unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Records as the leader that a later process of a node runs, with the farewell of the process before it.
+    /// Records on the leader that a later process of a node is running, together with the farewell
+    /// of the previous process.
     pub(super) fn note_return(
         &mut self,
         node: RaftId,
@@ -285,16 +293,17 @@ impl Member {
         }
     }
 
-    /// Returns whether a start of `node` may be committed now. If the log has `node` as live, its start moves its
-    /// roles to other nodes, so the leader must first know which nodes run.
+    /// Returns whether a restart of `node` may be committed now. If `node` is live in the
+    /// replicated state, the restart moves its roles to other nodes, so the leader must first know
+    /// which nodes are running.
     pub(super) fn may_judge(&self, node: RaftId) -> bool {
         let state = &self.state;
         let me = self.settings.me;
         !state.is_live(node) || self.coordinator.has_heard_all_except(state, node, me)
     }
 
-    /// Finds the member that has the id of the candidate. Proposes the candidate if there is none, or if the
-    /// cluster has marked it down.
+    /// Finds the member that has the id of the candidate. Proposes the candidate if there is no
+    /// such member, or if the cluster has marked that member down.
     fn find_holder(
         &mut self,
         id: RequestId,
@@ -329,8 +338,9 @@ impl Member {
         Step::Commit
     }
 
-    /// Marks `holder` down: the candidate answers at its address, so its old process has ended or is cut off. It
-    /// gets no new lease, and its present one must be over first.
+    /// Marks `holder` down: the candidate responds at the holder's address, so the holder's process
+    /// has ended or is cut off. The holder gets no new lease, and its current lease must expire
+    /// first.
     fn replace(&mut self, id: RequestId, holder: &Node, time: Time) -> Result<Step, JoinReply> {
         let node = holder.raft_id;
         let nodes = vec![holder.raft_id];
@@ -355,7 +365,7 @@ impl Member {
         Ok(Step::HolderDown(node))
     }
 
-    /// Returns the answer to `node`, which is not a member any more.
+    /// Returns the response for `node`, which is no longer a member.
     fn dismiss(&self, node: RaftId, unknown: &Rejected) -> JoinReply {
         if self.state.may_join_again(node) {
             refused(Refusal::Dismissed, unknown)
@@ -364,7 +374,7 @@ impl Member {
         }
     }
 
-    /// Handles what the log says to the proposal for the candidate `id`.
+    /// Handles the result of the proposal for the candidate `id`.
     pub(super) fn admission_answered(
         &mut self,
         id: RequestId,
@@ -389,8 +399,8 @@ impl Member {
                 },
                 None => later("no member id was assigned"),
             },
-            // The candidate has answered at this address, so the node that had it before does not run any more and
-            // will be marked down.
+            // The candidate has responded at this address, so the node that had the address before
+            // is no longer running and will be marked down.
             Err(ProposeError::Rejected(taken @ Rejected::AddressInUse { .. }))
                 if request.spec.peer_address.is_none() =>
             {
@@ -406,7 +416,7 @@ impl Member {
     }
 }
 
-/// Returns the refusal when another process of the node answers at `address`.
+/// Returns the refusal for the case that another process of the node responds at `address`.
 fn copied(spec: &NodeSpec, address: &str) -> JoinReply {
     let reason = format!(
         "another process of node `{}` is running at {address}: one of the two runs on a copy of \

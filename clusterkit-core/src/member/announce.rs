@@ -1,7 +1,7 @@
 //! How a process announces itself to the cluster of which its node is a member.
 //!
-//! The leader proposes its own announcement. Every other process sends a request to the leader, and learns the
-//! leader's address from any other node.
+//! The leader proposes its own announcement. Every other process sends a request to the leader, and
+//! learns the leader's address from any other node.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -22,7 +22,8 @@ use crate::level::FLOOR;
 use crate::time::Instant;
 
 impl Member {
-    /// Announces this process until the state shows it. Returns when to do something next.
+    /// Announces this process until it appears in the replicated state. Returns when to call this
+    /// method next.
     pub(super) fn announce(&mut self, time: Time) -> Instant {
         if self.status != Participation::Announcing || !self.is_settled {
             return Instant::FAR_FUTURE;
@@ -64,7 +65,8 @@ impl Member {
         }
     }
 
-    /// Returns whether this process has long tried to announce itself, and no leader could be reached or could reach it.
+    /// Returns whether this process has been trying to announce itself for a long time, and either
+    /// it reached no leader or no leader could call it back.
     pub(super) fn is_cut_from_leader(&self, now: Instant) -> bool {
         let limit = self.settings.timing.wait() * 2;
         let refusal = self.refused.as_ref().map(|(refusal, _)| *refusal);
@@ -108,7 +110,7 @@ impl Member {
         self.announcing.again_at
     }
 
-    /// Handles what the log says to the announcement of this leader.
+    /// Handles the result of the proposal with which this leader announced itself.
     pub(super) fn announce_answered(
         &mut self,
         result: &Result<Applied, ProposeError>,
@@ -122,7 +124,7 @@ impl Member {
         }
     }
 
-    /// Handles the answer of the node that was asked for the announcement, or its absence.
+    /// Handles the response, or the lack of one, to the request that announces this process.
     pub(super) fn asked(&mut self, reply: Result<PeerReply, NoReply>, now: Instant) {
         if let Ok(PeerReply::Join(JoinReply::Admitted { at, .. })) = &reply {
             self.announcing.admitted_at = self.announcing.admitted_at.max(*at);
@@ -132,7 +134,8 @@ impl Member {
             Ok(_) => Err(NoReply::Silent("unexpected response type".into())),
             Err(error) => Err(error),
         };
-        // Once admitted, the process waits until its own state shows that. It asks again if that takes long.
+        // Once admitted, the process waits until its own state shows the admission. It repeats the
+        // request if that takes too long.
         if let Some(Err((refusal, reason))) = self.announcing.client.handle(reply, now) {
             self.refused(refusal, reason);
         }

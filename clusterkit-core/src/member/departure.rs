@@ -1,10 +1,10 @@
 //! Decides the next step of a graceful shutdown, from the replicated state.
 //!
-//! The process announces its stop, which hands its primary roles over once its in-flight work has finished.
-//! [`crate::coordinator`] transfers Raft leadership. Then the process relinquishes its lease and proposes its goodbye.
-//! The state shows which steps are done, so the node calls [`next_step`] again after each step, also when a message was
-//! lost. The embedding node sets the timeouts, tracks requests in flight and checks whether other
-//! nodes are still reachable.
+//! The process announces its stop, which hands its primary roles over once its in-flight work has
+//! finished. [`crate::coordinator`] transfers Raft leadership. Then the process relinquishes its
+//! lease and proposes its goodbye. The state shows which steps are done, so the node calls
+//! [`next_step`] again after each step, also when a message was lost. The embedding node sets the
+//! timeouts, tracks requests in flight and checks whether other nodes are still reachable.
 
 use alloc::sync::Arc;
 
@@ -29,8 +29,9 @@ pub enum Step {
     End,
 }
 
-/// Returns the next step for stopping the process `incarnation` of node `me`. `leads`: whether it
-/// is the Raft leader. `hurries`: whether it has stopped waiting for its work as primary.
+/// Returns the next step for stopping the process `incarnation` of node `me`. `leads` is set if the
+/// process is the Raft leader. `hurries` is set if it no longer waits for its work as primary to
+/// finish.
 #[must_use]
 pub fn next_step(
     state: &ClusterState,

@@ -1,11 +1,15 @@
-//! Brings the cluster of an older release up to the [`FLOOR`], before a starting node takes part in it.
+//! Brings the cluster of an older release up to the [`FLOOR`], before a starting node takes part in
+//! it.
 //!
-//! The level of a cluster is the lowest of all members, so one member that stays away would keep it below the floor for
-//! ever. The leader therefore proposes [`Command::RaiseLevel`](crate::command::Command::RaiseLevel). An older build
-//! stops at that entry, so the leader first needs greetings of this build from a quorum, and none of an older one.
+//! The feature level of a cluster is the lowest level of all members, so one member that stays away
+//! would keep it below the floor for ever. The leader therefore proposes
+//! [`Command::RaiseLevel`](crate::command::Command::RaiseLevel). An older build stops at that
+//! entry, so the leader first needs greetings from a quorum of nodes that run this build, and no
+//! greeting from an older build.
 //!
-//! The driver calls [`next_step`] after each round of greetings. Until the result is [`Step::Start`], it runs only the
-//! control plane: the node announces nothing, and neither holds nor grants a lease.
+//! The driver calls [`next_step`] after each round of greetings. Until the result is
+//! [`Step::Start`], it runs only the control plane: the node announces nothing, and neither holds
+//! nor grants a lease.
 
 use alloc::format;
 use alloc::string::String;
@@ -22,19 +26,21 @@ use crate::state::ClusterState;
 pub enum Step {
     /// Take part in the cluster.
     Start,
-    /// Propose to raise the level, if this node is the leader. Otherwise wait for the leader to do so.
+    /// Propose to raise the level, if this node is the leader. Otherwise wait for the leader to do
+    /// so.
     Raise,
     /// Begin another round. The text says what the node waits for.
     Wait(String),
-    /// Fail with this text, unless the state turns out to be stale: an older build runs.
+    /// A peer runs an older build: fail with this text, unless the state turns out to be stale.
     Refuse(String),
 }
 
-/// Returns the next step of the member `me`, which has applied `state`. `peers` are the greetings of the other running
-/// members. `voters` is empty on an external control plane.
+/// Returns the next step of the member `me`, which has applied `state`. `peers` are the greetings
+/// of the other running members. `voters` is empty on an external control plane.
 #[must_use]
 pub fn next_step(state: &ClusterState, me: RaftId, voters: &[RaftId], peers: &[&Greeting]) -> Step {
-    // A node without a state, or with a stale one, may need its announcement to receive the log.
+    // A node without a state, or with a stale one, may have to announce itself before it can
+    // receive the Raft log.
     if state.cluster().is_none()
         || state.feature_level() >= FLOOR
         || peers.iter().any(|peer| peer.cluster_level >= FLOOR)

@@ -1,6 +1,8 @@
-//! Heartbeats to the leader: when they are sent, what they contain, and how the responses are handled.
+//! Heartbeats to the leader: when they are sent, what they contain, and how the responses are
+//! handled.
 //!
-//! Each heartbeat requests a lease renewal. The leader's side is in [`crate::coordinator`], in `heartbeat.rs`.
+//! Each heartbeat requests a lease renewal. The leader's side is in [`crate::coordinator`], in
+//! `heartbeat.rs`.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -14,11 +16,11 @@ use crate::health::Health;
 use crate::id::RaftId;
 use crate::time::Instant;
 
-/// The most reports without an answer. Further ones wait.
+/// The maximum number of heartbeats in flight without a response. Further heartbeats wait.
 const UNANSWERED_MAX: usize = 4;
 
 impl Member {
-    /// Reports to the leader if a report is due. Returns when the next one is due.
+    /// Sends a heartbeat to the leader if one is due. Returns when the next one is due.
     pub(super) fn heartbeat(&mut self, time: Time) -> Instant {
         if self.status != Participation::Member {
             return Instant::FAR_FUTURE;
@@ -71,7 +73,8 @@ impl Member {
         }
     }
 
-    /// Returns the report to send now, and how much of the own copies the leader knows with it.
+    /// Returns the heartbeat to send now, and the position up to which the leader knows this node's
+    /// progress reports once it has received the heartbeat.
     fn next_heartbeat(&mut self, Time { now, wall }: Time) -> (Heartbeat, u64) {
         let term = self.leadership.term;
         let reporting = &mut self.reporting;
@@ -94,7 +97,7 @@ impl Member {
         (heartbeat, copies_upto)
     }
 
-    /// Handles the report of this node itself, which is the leader.
+    /// Handles this node's own heartbeat locally, because this node is the leader.
     fn report_to_oneself(&mut self, time: Time) {
         let (heartbeat, copies_upto) = self.next_heartbeat(time);
         let reply = self.hear(&heartbeat, time);
@@ -105,7 +108,7 @@ impl Member {
         }
     }
 
-    /// Handles the answer to a report, or its absence.
+    /// Handles the response to a heartbeat, or the lack of one.
     pub(super) fn heartbeat_answered(
         &mut self,
         copies_upto: u64,
@@ -141,7 +144,7 @@ impl Member {
         }
     }
 
-    /// Stores the progress reports that the leader has passed on.
+    /// Stores the progress reports that the leader has forwarded.
     fn take_copies(&mut self, news: CopyNews) {
         self.reporting.seen = news.upto;
         if news.reports.is_empty() {

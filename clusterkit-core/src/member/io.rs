@@ -28,15 +28,16 @@ pub const IDENTIFY_LIMIT: Duration = Duration::from_secs(1);
 /// How long a restarted node waits for the response of each other member.
 pub const RETURN_LIMIT: Duration = Duration::from_millis(300);
 
-/// How often a member that knows a leader contacts the addresses at which no live member is known. A node that knows no
-/// other node may have started there.
+/// How often a member that knows a leader contacts the addresses at which no live member is known.
+/// A node that knows no other node may have started there.
 pub const GREET_EVERY: Duration = Duration::from_secs(5);
 
-/// How often members greet the address of a member that is down or fails their requests. A node that has started there on an
-/// empty disk must hear of its cluster within [`LISTEN`](super::joining::LISTEN).
+/// How often members greet the address of a member that is down or to which their requests fail. A
+/// node that has started there on an empty disk must hear of its cluster within
+/// [`LISTEN`](super::joining::LISTEN).
 pub const GREET_MISSING_EVERY: Duration = Duration::from_millis(150);
 
-/// How long a member may take to answer a report or a probe, in report intervals.
+/// The timeout for the response to a heartbeat or a probe, in heartbeat intervals.
 pub(super) const ANSWER_INTERVALS: u32 = 3;
 
 /// The facts about a process that do not change while it runs.
@@ -76,7 +77,7 @@ pub struct RequestId(pub u64);
     reason = "few of them exist at the same time"
 )]
 pub enum Input {
-    /// This node has applied `state`, and knows this about the leader.
+    /// This node has applied `state`, and `leadership` is what it knows about the leader.
     State {
         /// The state.
         state: Arc<ClusterState>,
@@ -91,7 +92,8 @@ pub enum Input {
     Found(Peer),
     /// The cluster is settled: it will not be abandoned for another one.
     Settled,
-    /// Whether this node admits others. It stops that before it abandons its new cluster.
+    /// Whether this node admits other nodes. It stops admitting them before it abandons its new
+    /// cluster.
     Admits(bool),
     /// The health of this node has changed.
     Health(HealthReport),
@@ -148,8 +150,9 @@ pub enum PeerRequest {
     Join(Box<JoinRequest>),
     /// A liveness probe.
     Probe(Probe),
-    /// Requests the identity of the node at an address. A [`ClusterSearch`](super::joining::ClusterSearch) handles it,
-    /// not a [`Member`](super::Member).
+    /// Requests the identity of the node at an address. A
+    /// [`ClusterSearch`](super::joining::ClusterSearch) handles it, not a
+    /// [`Member`](super::Member).
     Identify,
 }
 
@@ -237,7 +240,8 @@ pub enum Output {
         /// The timeout.
         limit: Duration,
     },
-    /// This node has lost these ownerships: end the work under them, then pass [`Input::WorkEnded`].
+    /// This node has lost these ownerships: end the work under them, then pass
+    /// [`Input::WorkEnded`].
     EndWork(Vec<Ownership>),
     /// Something to log.
     Note(Note),
@@ -253,17 +257,19 @@ pub enum Note {
     Leads(u64),
     /// This node is no longer the leader.
     LeadsNoMore,
-    /// Protected mode has begun or ended: too many nodes are down, so only partitions below `min_in_sync` get new
-    /// replicas.
+    /// Protected mode has begun or ended: too many nodes are down, so only partitions below
+    /// `min_in_sync` get new replicas.
     Protected(bool),
-    /// These members send no heartbeats to this leader, but respond to other members. Empty when all have recovered.
+    /// These members send no heartbeats to this leader, but respond to other members. Empty when
+    /// all have recovered.
     SeenByOthers(Vec<RaftId>),
     /// These members were marked down although others still reach them.
     DownAlthoughSeen(Vec<RaftId>),
-    /// This flapping member runs again, and stays marked down until it has sent heartbeats for this long.
+    /// This flapping member runs again, and stays marked down until it has sent heartbeats for this
+    /// long.
     Returning(RaftId, Duration),
-    /// The leader transfers its leadership: because its own node hands over its roles, or to a member that
-    /// reaches more nodes.
+    /// The leader transfers its leadership, either because its own node hands over its roles, or
+    /// because another member reaches more nodes.
     HandsOver {
         /// Whether its own node hands over its roles.
         own_roles: bool,
@@ -300,7 +306,7 @@ pub struct MemberView {
     pub refused: Option<(Refusal, String)>,
     /// The lease, from which ownership tokens are issued.
     pub lease: LeaseView,
-    /// Whether this process has had tokens, at one moment, for all partitions of which it was primary.
+    /// Whether, at some moment, this process had tokens for all partitions of which it was primary.
     pub has_owned: bool,
     /// Whether protected mode is on, `None` unless this node is the leader.
     pub protected: Option<bool>,

@@ -1,6 +1,8 @@
-//! [`JoinClient`]: the client side of a join, which retries the request until it is admitted or rejected.
+//! [`JoinClient`]: the client side of a join, which retries the request until it is admitted or
+//! rejected.
 //!
-//! It tries the known addresses in turn, and follows redirects to the leader, until it gets a final response.
+//! It tries the known addresses in turn, and follows redirects to the leader, until it gets a final
+//! response.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -20,7 +22,8 @@ pub const ANSWER_LIMIT: Duration = Duration::from_secs(6);
 pub const ROUND_PAUSE: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(500));
 
-/// The leader may change between two answers. The node follows it this often, then it asks the next address.
+/// The maximum number of redirects to the leader that the node follows before it tries the next
+/// address. The leader may change between two responses.
 const FOLLOWED_MAX: u8 = 2;
 
 /// The reason why a request got no reply.
@@ -54,23 +57,24 @@ pub struct JoinClient {
     targets: Vec<Arc<str>>,
     /// The position in `targets`.
     at: usize,
-    /// The leader that the last answer has named.
+    /// The address of the leader that the last response named.
     leader: Option<Arc<str>>,
     followed: u8,
     asked: Option<Arc<str>>,
     pause: Duration,
     longest: Duration,
     resumes_at: Instant,
-    /// Whether a member of this cluster has answered in this round.
+    /// Whether a member of this cluster has responded in this round.
     heard: bool,
-    /// The answer of a node of another cluster in this round.
+    /// The response from a node of another cluster in this round.
     foreign: Option<String>,
-    /// The last answer of each address.
+    /// The last response from each address.
     last: BTreeMap<Arc<str>, String>,
 }
 
 impl JoinClient {
-    /// Returns a client that tries `targets`, with a backoff of at most `longest` between the rounds.
+    /// Returns a client that tries `targets`, with a backoff of at most `longest` between the
+    /// rounds.
     #[must_use]
     pub fn new(targets: Vec<Arc<str>>, longest: Duration) -> Self {
         Self {
@@ -162,7 +166,8 @@ impl JoinClient {
         None
     }
 
-    /// Returns the last response from each address that was tried, and the address that has not responded yet.
+    /// Returns the last response from each address that was tried, and the address that has not
+    /// responded yet.
     #[must_use]
     pub fn attempts(&self) -> Vec<String> {
         let open = self

@@ -1,15 +1,17 @@
-//! Discovery and bootstrap: how a node finds its cluster, and which node bootstraps one if none exists.
+//! Discovery and bootstrap: how a node finds its cluster, and which node bootstraps one if none
+//! exists.
 //!
-//! [`ClusterSearch`] works in rounds. Its driver contacts every address of [`ClusterSearch::begin_round`]
-//! concurrently and passes the responses in, and [`ClusterSearch::decide`] returns the next step. Request and
-//! response have the same type, [`Greeting`], so the receiver also learns about the sender,
-//! even if its own seeds do not include it. A node recognises itself, and a clone of its data
-//! directory, by [`DiskId`] and [`Incarnation`], never by an address.
+//! [`ClusterSearch`] works in rounds. Its driver contacts every address of
+//! [`ClusterSearch::begin_round`] concurrently and passes the responses in, and
+//! [`ClusterSearch::decide`] returns the next step. Request and response have the same type,
+//! [`Greeting`], so the receiver also learns about the sender, even if its own seeds do not include
+//! it. A node recognises itself, and a clone of its data directory, by [`DiskId`] and
+//! [`Incarnation`], never by an address.
 //!
-//! Nodes that find no cluster vote for (*back*) the same node: the first in the order of their ids. Only a
-//! node that others back bootstraps a cluster, as its *founder*. A vote binds the backer for [`HOLD`], but
-//! is valid for only [`ANSWER_VALID`], so two nodes cannot both bootstrap a cluster with overlapping
-//! backers. A node stops backing a node that has become unreachable.
+//! Nodes that find no cluster vote for (*back*) the same node: the first in the order of their ids.
+//! Only a node that others back bootstraps a cluster, as its *founder*. A vote binds the backer for
+//! [`HOLD`], but is valid for only [`ANSWER_VALID`], so two nodes cannot both bootstrap a cluster
+//! with overlapping backers. A node stops backing a node that has become unreachable.
 //!
 //! If the operator set the number of expected nodes, more than half of them have to back the
 //! founder, and the cluster is *settled* only when more than half have joined it. Before that, no
@@ -18,8 +20,9 @@
 //! clusters are never both settled.
 //!
 //! More nodes than expected may start later, while the members of an existing cluster are stopped.
-//! So no cluster is bootstrapped while enough seeds are unreachable to have bootstrapped one. Without a number of expected
-//! nodes, one unreachable seed is enough for that, and a node first waits for [`LISTEN`].
+//! So no cluster is bootstrapped while the unreachable seeds are numerous enough to have
+//! bootstrapped a cluster themselves. If the number of expected nodes is not set, one unreachable
+//! seed is enough to prevent a bootstrap, and a node first waits for [`LISTEN`].
 
 mod bootstrap;
 mod greeting;
@@ -47,20 +50,21 @@ pub const HOLD: Duration = Duration::from_secs(8);
 /// The maximum age of a backer's response when a cluster is bootstrapped, counted from the request.
 pub const ANSWER_VALID: Duration = Duration::from_secs(4);
 
-/// How long a node waits before a bootstrap that no majority protects. A cluster that has lost this node greets its address
-/// several times meanwhile: see [`GREET_MISSING_EVERY`](super::GREET_MISSING_EVERY).
+/// How long a node waits before a bootstrap that no quorum of backers protects. A cluster that has
+/// lost this node greets its address several times meanwhile: see
+/// [`GREET_MISSING_EVERY`](super::GREET_MISSING_EVERY).
 pub const LISTEN: Duration = Duration::from_millis(600);
 
-/// How long a node that expects no other one waits for unreachable seeds.
+/// How long a node that expects no other nodes waits for unreachable seeds.
 pub const LOOK_AROUND: Duration = Duration::from_secs(3);
 
-/// How long a silent node still counts after its last message.
+/// How long after its last message a node is still considered to be running.
 const SEEN: Duration = Duration::from_secs(3);
 
-/// The most other nodes that are remembered.
+/// The maximum number of other nodes that are remembered.
 const CONTACTS_MAX: usize = 1_024;
 
-/// The most other nodes that a greeting names.
+/// The maximum number of other nodes that a greeting lists.
 pub const KNOWN_MAX: usize = 64;
 
 /// The operator's settings for discovery and bootstrap.
@@ -102,8 +106,8 @@ pub enum Next {
     Copy(Peer),
     /// Stop: the cluster has continued without this node, according to this member.
     GivenUp(Peer),
-    /// Join as a new node: the cluster has seen a later process of this node than the data
-    /// directory has, or has abandoned the history in which it admitted this node.
+    /// Join as a new node: the cluster has seen a later process of this node than the last one
+    /// recorded in the data directory, or has abandoned the history in which it admitted this node.
     Outdated,
 }
 
@@ -128,19 +132,20 @@ pub struct ClusterSearch {
     /// Another node that this node backs, and until when.
     backs: Option<(DiskId, Instant)>,
     forms: bool,
-    /// The seeds of this round, and whether each has answered.
+    /// The seeds of this round, and whether each has responded.
     seeds: BTreeMap<Arc<str>, bool>,
-    /// Why a node refused the question of this round: it belongs to a cluster that this node cannot join.
+    /// The reason why a node rejected the request of this round: it belongs to a cluster that this
+    /// node cannot join.
     refusal: Option<String>,
-    /// Describes a node that has answered in this round, and whose cluster has another name.
+    /// Describes a node that has responded in this round, and whose cluster has another name.
     other_name: Option<String>,
     /// When this round began.
     asked_at: Instant,
     /// Whether a seed is a host name that may resolve to more nodes later.
     may_be_more: bool,
     contacts: BTreeMap<DiskId, Contact>,
-    /// The disks of the members of a settled cluster that this node has heard of, `None` for those that were replaced since.
-    /// The cluster still exists while its members are down.
+    /// The disks of the members of a settled cluster that this node has heard of, `None` for those
+    /// that were replaced since. The cluster still exists while its members are down.
     settled_members: BTreeMap<NodeId, Option<DiskId>>,
     /// Another process on a copy of this data directory. It has precedence, so this process must
     /// stop.
@@ -152,14 +157,15 @@ pub struct ClusterSearch {
     /// The last known address of another process of this node, from its data directory or from
     /// other nodes.
     elsewhere: Option<Peer>,
-    /// Whether a later process of this node than `last` was a member. A process that only looked for its cluster does not
-    /// count.
+    /// Whether a later process of this node than `last` was a member. A process that only looked
+    /// for its cluster does not count.
     was_later: bool,
-    /// The addresses in `elsewhere` that were already asked.
+    /// The addresses from `elsewhere` that were already contacted.
     looked_at: BTreeSet<Arc<str>>,
     /// Addresses of other nodes that were known before this search.
     known: Vec<Arc<str>>,
-    /// Whether the node is about to join its first cluster, or has just joined it. Only then may a round be partial.
+    /// Whether the node is about to join its first cluster, or has just joined it. Only then may a
+    /// round be partial.
     is_new: bool,
     /// The number of rounds so far.
     rounds: usize,
@@ -174,9 +180,9 @@ pub struct ClusterSearch {
 struct Contact {
     greeting: Greeting,
     heard_at: Instant,
-    /// When the question was sent that it last answered.
+    /// The send time of the last request to which the node responded.
     answered_at: Option<Instant>,
-    /// When the question was sent to which it last answered that it backs this node.
+    /// The send time of the last request to which the node responded that it backs this node.
     backed_at: Option<Instant>,
 }
 
@@ -235,7 +241,8 @@ impl ClusterSearch {
         self
     }
 
-    /// Makes a member contact the addresses `known`, too, from the next round on. Its rounds are then full.
+    /// Makes a member contact the addresses `known`, too, from the next round on. Its rounds are
+    /// then full.
     pub fn look_at(&mut self, known: Vec<Arc<str>>) {
         self.is_new = false;
         self.known = known;
@@ -255,7 +262,8 @@ impl ClusterSearch {
         members.map(|(_, _, address)| Arc::clone(address)).collect()
     }
 
-    /// Returns the last greetings of the other nodes of this cluster that run, whether or not they have opened their logs.
+    /// Returns the last greetings of the other nodes of this cluster that run, whether or not they
+    /// have opened their logs.
     pub fn running_members(&self, now: Instant) -> impl Iterator<Item = &Greeting> {
         let greetings = self.recent_contacts(now).map(|contact| &contact.greeting);
         greetings
@@ -314,7 +322,7 @@ impl ClusterSearch {
                 }
             }
         };
-        // The driver of a member names those that its log has.
+        // For a member, the driver lists the nodes from the replicated state instead.
         let recent = self
             .contacts
             .values()
@@ -387,7 +395,8 @@ impl ClusterSearch {
             }
             self.was_later |= is_member && from.incarnation > self.last;
             if asked_at.is_none() {
-                // The process may have stopped after its question: ask it before deciding.
+                // The process may have stopped since it sent its request, so contact it before
+                // deciding.
                 self.elsewhere = Some(from.clone());
             } else if is_member || from.incarnation > self.me.incarnation {
                 self.copy = Some(from.clone());
@@ -418,7 +427,7 @@ impl ClusterSearch {
             && (known.incarnation > self.last || known.address != self.me.address)
         {
             self.elsewhere = Some(known.clone());
-            // Only members name what their log says.
+            // Only a member's greeting lists nodes from the replicated state.
             let is_member = matches!(greeting.standing, SearchState::Member { .. });
             self.was_later |= is_member && known.incarnation > self.last;
         }
@@ -454,19 +463,21 @@ impl ClusterSearch {
         self.contacts.insert(from.disk, contact);
     }
 
-    /// Returns a member whose response has shown that the cluster continues without this running node, and forgets it.
+    /// Takes the member, if any, whose response has shown that the cluster continues without this
+    /// running node.
     pub fn take_exclusion(&mut self) -> Option<Peer> {
         let successor = self.successor.take();
         self.disowned_by.take().or(successor)
     }
 
-    /// Records that a node has rejected the request of this round, for example because a token is missing.
+    /// Records that a node has rejected the request of this round, for example because a token is
+    /// missing.
     pub fn handle_refusal(&mut self, reason: String) {
         self.refusal = Some(reason);
     }
 
-    /// Returns the next step after a round. `is_alone`: whether this node bootstrapped its cluster and
-    /// is its only member.
+    /// Returns the next step after a round. `is_alone`: whether this node bootstrapped its cluster
+    /// and is its only member.
     pub fn decide(&mut self, is_alone: bool, now: Instant) -> Next {
         planted!(RunCopies => self.copy = None);
         if !self.takes_part
@@ -475,7 +486,7 @@ impl ClusterSearch {
             return Next::Copy(copy);
         }
         if !self.takes_part && self.disowned_by.take().is_some() {
-            // No operator has given this node up, although the later generation lacks it.
+            // The later generation lacks this node, but not because an operator excluded it.
             self.successor = None;
             return Next::Outdated;
         }
@@ -582,13 +593,14 @@ impl ClusterSearch {
         contact.map(|contact| &contact.greeting.from)
     }
 
-    /// Returns a member of a settled cluster that still exists, as far as this node has heard. When all disks of its
-    /// members have been replaced, it does not exist any more.
+    /// Returns a member of a settled cluster that still exists, as far as this node has heard. A
+    /// cluster no longer exists once the disks of all its members have been replaced.
     fn member_of_stopped(&self) -> Option<&NodeId> {
         let members = &self.settled_members;
         let mut kept = members.iter().filter(|(_, disk)| disk.is_some());
         let kept = kept.next().map(|(node, _)| node);
-        // A member that has just joined may name no others, but more than half of the expected nodes have joined.
+        // The list of members may be incomplete: a member that has just joined may name no others,
+        // although more than half of the expected nodes have joined.
         kept.or_else(|| {
             members
                 .keys()
@@ -602,8 +614,8 @@ impl ClusterSearch {
             .any(|(cluster, settled, _)| settled && Some(cluster) != self.cluster)
     }
 
-    /// Returns the members to ask for admission: those of this node's previous cluster, else of a
-    /// settled cluster, else of the largest one.
+    /// Returns the members to ask for admission. They belong to this node's previous cluster if
+    /// possible, otherwise to a settled cluster, and otherwise to the largest cluster.
     fn members_to_join(&self, now: Instant) -> Option<Vec<Arc<str>>> {
         let mut clusters: BTreeMap<ClusterId, (bool, Vec<Arc<str>>)> = BTreeMap::new();
         for (cluster, settled, address) in self.members(now) {

@@ -1,7 +1,8 @@
-//! The leader's decisions: it proposes them one after the other.
+//! Proposes the leader's decisions, one after the other.
 //!
-//! [`crate::coordinator`] makes the decisions. They are valid only in the term in which they were made: a new
-//! leadership begins with an empty queue. A placement may take long, so it is computed asynchronously.
+//! [`crate::coordinator`] makes the decisions. They are valid only in the term in which they were
+//! made: a new leadership begins with an empty queue. A placement may take long, so it is computed
+//! asynchronously.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -15,14 +16,15 @@ use crate::control::ProposeError;
 use crate::id::RaftId;
 use crate::time::{Instant, UnixMillis};
 
-/// The pause before the next decision after a proposal was refused or has failed.
+/// The backoff before the next decision after a proposal was refused or has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a leader tries to transfer its leadership, in leases.
 const TRANSFER_LEASES: u32 = 2;
 
 impl Member {
-    /// Proposes the next command of the last decision, or decides again. Returns when to decide next.
+    /// Proposes the next command of the last decision, or decides again. Returns when to decide
+    /// next.
     pub(super) fn lead(&mut self, time: Time) -> Instant {
         if !self.leadership.is_leader || self.leading.proposes {
             return Instant::FAR_FUTURE;
@@ -132,7 +134,8 @@ impl Member {
     /// Hands the leadership over to one of `to`, unless a transfer is in progress.
     pub(super) fn hand_over(&mut self, mut to: Vec<RaftId>) {
         if self.has_external_log {
-            // A sole survivor would otherwise yield to a dead node in every term, before it can mark that node down.
+            // Transfer only to nodes whose heartbeats have arrived. Otherwise a sole survivor would
+            // yield to a dead node in every term, before it could mark that node down.
             let is_heard = |node: &RaftId| self.coordinator.has_heard(*node);
             let is_any_heard =
                 to.is_empty() && self.state.nodes().any(|node| is_heard(&node.raft_id));

@@ -1,4 +1,4 @@
-//! The messages between nodes besides those of Raft: join requests, heartbeats and probes.
+//! The messages between nodes, other than Raft's: join requests, heartbeats and probes.
 //!
 //! The driver encodes them as records, which may gain fields. The discovery messages are in
 //! [`super::joining`].
@@ -31,12 +31,13 @@ pub struct JoinRequest {
     pub spec: NodeSpec,
     /// The member that has restarted.
     pub member: Option<RaftId>,
-    /// The farewell of an earlier process of the member, which has left it or is proven dead.
+    /// The farewell of an earlier process of the member. That process either wrote the farewell or
+    /// is proven dead.
     pub farewell: Option<Farewell>,
     /// The settings that the cluster must have.
     pub wanted: Wanted,
-    /// Whether the process was admitted, and has not applied that log entry yet. The leader then does not announce it
-    /// again: it only says whether the node is still a member.
+    /// Whether the process was admitted, and has not applied that log entry yet. The leader then
+    /// does not announce the process again: it only responds whether the node is still a member.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub catches_up: bool,
 }
@@ -64,7 +65,8 @@ pub struct Wanted {
     pub cluster_name: Option<String>,
     /// The number of partitions.
     pub partition_count: Option<u32>,
-    /// How keys are mapped to partitions. `None` accepts any built-in algorithm, but no custom hash.
+    /// How keys are mapped to partitions. `None` accepts any built-in algorithm, but no custom
+    /// hash.
     pub hash: Option<HashAlgorithm>,
     /// Whether the cluster must have key groups.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
@@ -159,7 +161,8 @@ pub enum JoinReply {
 /// Why a node is permanently rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Another live node has the same id, or another process of the node runs on a copy of its data directory.
+    /// Another live node has the same id, or another process of the node runs on a copy of its data
+    /// directory.
     NodeIdInUse,
     /// Another live node has the same address.
     AddressInUse,
@@ -167,15 +170,17 @@ pub enum Refusal {
     Mismatch,
     /// The node was removed from the cluster.
     Removed,
-    /// The announced address is unreachable, or belongs to another node. A later attempt may pass: a name may resolve late.
+    /// The announced address is unreachable, or belongs to another node. A later attempt may
+    /// succeed, because a host name may resolve only later.
     Unverified,
-    /// The cluster removed the node before it was ever active, or the node has joined again since with another data
-    /// directory. It may join as a new node.
+    /// The cluster removed the node before it was ever active, or the node has joined again since
+    /// with another data directory. It may join as a new node.
     Dismissed,
-    /// The feature level of the node is lower than that of the cluster, or the cluster is below the floor of the node.
+    /// The node's feature level is lower than the cluster's, or the cluster's level is below the
+    /// floor of the node's build.
     OlderFeatureLevel,
-    /// The cluster uses a version of the application that the build of the node lacks. The previous release does not know
-    /// this refusal, and gets [`Self::Mismatch`].
+    /// The cluster uses a version of the application that the build of the node lacks. The previous
+    /// release does not know this refusal, and gets [`Self::Mismatch`].
     OlderApplication,
     /// The cluster does not accept the token of the node.
     Token,

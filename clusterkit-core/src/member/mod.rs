@@ -1,27 +1,29 @@
 //! [`Member`]: the membership protocol of one process.
 //!
-//! Sans-IO. The driver passes every [`Input`] to [`Member::handle`]. Then it calls [`Member::poll`] and executes
-//! each [`Output`], until [`Output::Wait`] says that there is nothing left to do. The embedded node and the
-//! simulator run the same state machine.
+//! Sans-IO. The driver passes every [`Input`] to [`Member::handle`]. Then it calls [`Member::poll`]
+//! and executes each [`Output`], until [`Output::Wait`] says that there is nothing left to do. The
+//! embedded node and the simulator run the same state machine.
 //!
-//! [`joining`] runs first: it discovers the cluster. [`floor`] then raises a cluster of an older release. A `Member` starts
-//! when the Raft log is open. It announces its process (`announce`), sends heartbeats to the leader and renews its lease (`heartbeat`), and probes other members
-//! (`probe`). As the leader it also decides what to propose (`leader`) and admits nodes (`admission`).
-//! [`departure`] has the steps of a graceful shutdown.
+//! [`joining`] runs first: it discovers the cluster. [`floor`] then raises a cluster of an older
+//! release. A `Member` starts when the Raft log is open. It announces its process (`announce`),
+//! sends heartbeats to the leader and renews its lease (`heartbeat`), and probes other members
+//! (`probe`). As the leader it also decides what to propose (`leader`) and admits nodes
+//! (`admission`). [`departure`] has the steps of a graceful shutdown.
 //!
 //! # The driver's contract
-//! 1. [`Output::Publish`] takes effect before any later output. A heartbeat tells the leader which state this node
-//!    has applied, so no thread may still use an older one.
-//! 2. The driver sends a request at most once, when it gets the output or later: a lease counts from then.
-//! 3. The driver neither retries nor forwards a command of [`Output::Propose`]: only the leadership that made a
-//!    decision may commit it.
-//! 4. The response to a request of [`Output::Send`] may be delayed, duplicated or lost. All other tickets get exactly
-//!    one response.
-//! 5. The driver acknowledges [`Output::EndWork`] with [`Input::WorkEnded`] when no work runs under these ownerships
-//!    any more. Until then, no other node can become their owner while this one has a lease. Work must also end with
-//!    its ownership token.
-//! 6. The driver reads the clock first and [`Input::Proof`] second, so that a proof never seems more recent than it
-//!    is.
+//! 1. [`Output::Publish`] takes effect before any later output. A heartbeat tells the leader which
+//!    state this node has applied, so no thread may still use an older one.
+//! 2. The driver sends a request at most once, and no earlier than it gets the output, because a
+//!    lease is counted from the time of that output.
+//! 3. The driver neither retries nor forwards a command of [`Output::Propose`]: only the leadership
+//!    that made a decision may commit it.
+//! 4. The response to a request of [`Output::Send`] may be delayed, duplicated or lost. Every other
+//!    output with a correlation id gets exactly one response.
+//! 5. The driver acknowledges [`Output::EndWork`] with [`Input::WorkEnded`] when no work runs under
+//!    these ownerships any more. Until then, no other node can become their owner while this one
+//!    has a lease. Work must also end with its ownership token.
+//! 6. The driver reads the clock first and [`Input::Proof`] second, so that a proof never seems
+//!    more recent than it is.
 
 mod addresses;
 mod admission;
@@ -93,19 +95,19 @@ pub struct Member {
     probing: Probing,
     leading: Leading,
     admissions: Admissions,
-    /// The open requests, each with the end of its time limit.
+    /// The pending requests, each with its deadline.
     correlation_ids: BTreeMap<CorrelationId, (Instant, Purpose)>,
     next_correlation_id: u64,
     outputs: VecDeque<Output>,
-    /// Whether the part that other threads see has changed.
+    /// Whether the view that other threads see has changed.
     is_news: bool,
-    /// How late the machine runs after [`Output::Wait`].
+    /// Tracks how late the driver calls this state machine after [`Output::Wait`].
     local_health: LocalHealth,
 }
 
 impl Member {
-    /// Returns the state machine of a process that has opened its Raft log. The `coordinator` makes the decisions
-    /// while this node is the leader.
+    /// Returns the state machine of a process that has opened its Raft log. The `coordinator` makes
+    /// the decisions while this node is the leader.
     #[must_use]
     pub fn new(settings: MemberSettings, coordinator: Coordinator) -> Self {
         let timing = settings.timing;
@@ -137,8 +139,9 @@ impl Member {
         }
     }
 
-    /// Declares whether the log is external. Such a log confirms a leader without any peer, and transfers the leadership
-    /// without a response from the successor. Default `false`.
+    /// Declares whether the log is kept by an external control plane. Such a control plane confirms
+    /// a leader without any peer, and transfers the leadership without a response from the
+    /// successor. Default `false`.
     #[must_use]
     pub const fn with_external_log(mut self, is_external: bool) -> Self {
         self.has_external_log = is_external;
@@ -146,7 +149,8 @@ impl Member {
         self
     }
 
-    /// Sets the reading of the wall clock by which the lease notices a suspend, for the next inputs.
+    /// Sets the wall-clock reading that the lease uses to detect a suspend while the next inputs
+    /// are handled.
     pub const fn set_system_wall(&mut self, wall: UnixMillis) {
         self.system_wall = Some(wall);
     }
@@ -219,7 +223,8 @@ impl Member {
         }
     }
 
-    /// Handles the hint that `node` has refused a connection. The node may be alive, so its lease is still awaited.
+    /// Handles the hint that `node` has refused a connection. The node may be alive, so the leader
+    /// still waits for its lease to expire.
     pub fn handle_refused_connection(&mut self, node: RaftId) {
         self.coordinator.handle_refused_connection(node);
     }
@@ -294,15 +299,16 @@ impl Member {
         &self.lease
     }
 
-    /// Handles a probe. It succeeds only while the node works normally: it is a member, its application does not report
-    /// it as down, and it keeps sending heartbeats. So if others see a node whose heartbeats the leader misses,
-    /// the link has failed, not the node.
+    /// Handles a probe. It succeeds only while the node works normally: it is a member, its
+    /// application does not report it as down, and it keeps sending heartbeats. So if others see a
+    /// node whose heartbeats the leader misses, the link has failed, not the node.
     ///
     /// # Errors
     /// The reason why the probe fails.
     pub fn answer_probe(&self, probe: &Probe, now: Instant) -> Result<ProbeReply, String> {
         let node = self.settings.me;
-        // A sighting then makes the leader hand over to a node that this one reaches.
+        // A node that is cut off from the leader responds too: the sighting makes the leader
+        // transfer its leadership to a member that this node reaches.
         let is_cut_off = self.is_cut_from_leader(now);
         if self.status != Participation::Member && !is_cut_off {
             return Err("this node is not a member".into());
@@ -334,12 +340,13 @@ impl Member {
         )
     }
 
-    /// Notices when this process wakes up much later than it asked for.
+    /// Records the scheduling delay if this process wakes up much later than it requested.
     fn wake(&mut self, now: Instant) {
         self.reporting.woke(self.local_health.wake(now));
     }
 
-    /// Returns the timeout of a heartbeat or a probe. The grace ends at one lease: a later response is of no use.
+    /// Returns the timeout of a heartbeat or a probe. The grace extends the timeout to at most one
+    /// lease, because a later response is of no use.
     fn response_timeout(&self, now: Instant) -> Duration {
         let timing = self.settings.timing;
         let usual = timing.heartbeat * io::ANSWER_INTERVALS;
@@ -368,7 +375,7 @@ impl Member {
                 let term = led.unwrap_or_default();
                 self.proposed(correlation_id, Err(ProposeError::NotLeading { term }), time);
             }
-            // Late answers to the decisions of another leadership mean nothing.
+            // Ignore late results for the decisions of an earlier leadership.
             self.correlation_ids
                 .retain(|_, (_, purpose)| !purpose.is_decision());
             self.is_news = true;
@@ -378,7 +385,8 @@ impl Member {
         self.leading.take_news();
         self.follow_terms(time.now);
         match self.state.node(me) {
-            // The log names a later process of this node: this one gets no tokens any more.
+            // The replicated state names a later process of this node, so this process gets no
+            // tokens any more.
             Some(node) if node.incarnation > self.incarnation() => {
                 self.end(Participation::Superseded)
             }
@@ -410,7 +418,7 @@ impl Member {
         self.outputs.push_back(Output::Answer { id, body });
     }
 
-    /// Handles the report of another node.
+    /// Handles a heartbeat.
     fn hear(&mut self, report: &Heartbeat, time: Time) -> HeartbeatReply {
         if !self.leadership.is_leader {
             let is_removed = self.state.node(report.node).is_none()
@@ -437,7 +445,7 @@ impl Member {
             None
         };
         let report = down.as_ref().unwrap_or(report);
-        // The leader acts on a death once it has heard from all other nodes.
+        // The leader acts on a death notice once it has heard from all other nodes.
         let is_awaited = self.coordinator.has_pending_death(&self.state, time.now);
         let (reply, is_news) = self.coordinator.handle_report(report, &self.state, time);
         if is_news || is_awaited {
@@ -446,7 +454,7 @@ impl Member {
         reply
     }
 
-    /// Handles the answer to a request, or its absence.
+    /// Handles the response to a request, or the lack of one.
     fn take_reply(
         &mut self,
         correlation_id: CorrelationId,
@@ -470,7 +478,7 @@ impl Member {
         }
     }
 
-    /// Stops waiting for answers that are too late. Returns when to do so next.
+    /// Fails the requests whose deadline has passed. Returns the next deadline.
     fn give_up(&mut self, time: Time) -> Instant {
         let is_late = |(ends_at, _): &(Instant, Purpose)| *ends_at <= time.now;
         let late = self

@@ -4,30 +4,31 @@ use core::time::Duration;
 
 use crate::time::Instant;
 
-/// The interval between reports has this many steps. The gap between two reports is never shorter than one step.
+/// The heartbeat interval is divided into this many steps. The gap between two heartbeats is never
+/// shorter than one step.
 const STEPS: u32 = 8;
 
-/// The reason to send a report.
+/// The reason to send a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
     /// The interval has passed, and there is no other reason.
     None,
-    /// This node is primary of a partition, but gets its token only after other nodes have
-    /// reported.
+    /// This node is primary of a partition, but gets its token only after other nodes have sent
+    /// their heartbeats.
     Waiting,
-    /// The content differs from that of the last report.
+    /// The content has changed since the last heartbeat.
     News,
 }
 
-/// Decides when the next report is sent. A handover takes as long as the reports that make its
-/// token possible. So news is sent at once, and a node that waits for a token reports more often:
-/// after one step, then two, then four. At most [`STEPS`] reports are sent per interval; each
-/// contains all news since the last one.
+/// Decides when the next heartbeat is sent. A handover lasts until the heartbeats that the new
+/// primary's token depends on have been exchanged. So changes are sent at once, and a node that
+/// waits for a token sends heartbeats more often: after one step, then two, then four. At most
+/// [`STEPS`] heartbeats are sent per interval; each contains all changes since the previous one.
 #[derive(Debug)]
 pub(super) struct Pace {
     pub(super) interval: Duration,
     sent: Option<Instant>,
-    /// The time until the next report while this node waits for a token.
+    /// The time until the next heartbeat while this node waits for a token.
     gap: Duration,
 }
 
@@ -44,7 +45,7 @@ impl Pace {
         self.interval / STEPS
     }
 
-    /// Returns the time until the next report.
+    /// Returns the time until the next heartbeat.
     pub(super) fn left(&self, urgency: Urgency, now: Instant) -> Duration {
         let gap = match urgency {
             Urgency::None => self.interval,
@@ -55,7 +56,7 @@ impl Pace {
             .map_or(Duration::ZERO, |sent| (sent + gap).saturating_since(now))
     }
 
-    /// Records that a report was sent at `now`.
+    /// Records that a heartbeat was sent at `now`.
     pub(super) fn sent(&mut self, urgency: Urgency, now: Instant) {
         self.sent = Some(now);
         self.gap = match urgency {
@@ -73,7 +74,7 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_millis(80);
 
-    /// Returns the times at which reports are sent, up to `end`, with the given urgency at each
+    /// Returns the times at which heartbeats are sent, up to `end`, with the given urgency at each
     /// millisecond.
     fn pulses(end: u64, urgency: impl Fn(u64) -> Urgency) -> Vec<u64> {
         let mut pace = Pace::new(INTERVAL);

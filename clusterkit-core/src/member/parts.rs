@@ -1,4 +1,5 @@
-//! What a [`Member`](super::Member) keeps for each part of its work. The file of that part uses it.
+//! The state that a [`Member`](super::Member) keeps for each part of its work. The logic of each
+//! part is in a file of its own.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -44,19 +45,20 @@ impl Purpose {
 #[derive(Debug)]
 pub(super) struct Announcing {
     pub(super) client: JoinClient,
-    /// The last entry of the log that admitted this process.
+    /// The index of the last log entry that admitted this process.
     pub(super) admitted_at: LogIndex,
-    /// Whether the proposal of this leader has no answer yet.
+    /// Whether this process, as the leader, has proposed its announcement and has no result yet.
     pub(super) proposes: bool,
-    /// When this leader tries again.
+    /// When this process, as the leader, retries its announcement.
     pub(super) again_at: Instant,
-    /// When this process first asked another node.
+    /// When this process first tried to announce itself through another node.
     pub(super) since: Option<Instant>,
 }
 
 impl Announcing {
     pub(super) fn new(timing: &LeaseTiming) -> Self {
-        // A returning member asks often: some of its partitions may take no writes until it is back.
+        // A returning member retries often: some of its partitions may accept no writes until it is
+        // back.
         let client = JoinClient::new(Vec::new(), timing.heartbeat);
         Self {
             since: None,
@@ -88,20 +90,21 @@ pub(super) struct Candidate {
     pub(super) waits_for: Step,
 }
 
-/// What the answer to a candidate waits for.
+/// The event that the admission of a candidate waits for.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// The node answers at the address that it announced.
+    /// The candidate responds at the address that it announced.
     CallBack,
-    /// The process that the log knows answers at its address.
+    /// The node's process in the replicated state responds at its old address.
     Original(Peer),
-    /// The leader knows which members run. It checks that again at the first time, and gives up at the second.
+    /// The leader learns which members are running. It checks again at `again_at`, and gives up at
+    /// `until`.
     Judgement { again_at: Instant, until: Instant },
-    /// The member that has the id of the candidate answers at its address.
+    /// The member that has the id of the candidate responds at its address.
     Holder(Arc<Node>),
-    /// That member is marked down.
+    /// The member that has the id of the candidate is marked down.
     HolderDown(RaftId),
-    /// The log has the candidate.
+    /// The proposal that admits the candidate is committed.
     Commit,
 }
 
@@ -109,9 +112,10 @@ pub(super) enum Step {
 #[derive(Debug, Default)]
 pub(super) struct Leading {
     pub(super) queue: VecDeque<Command>,
-    /// What this leader proposes as soon as the log names it: announcements and admissions.
+    /// The announcements and admissions that are held back until the log names this node as the
+    /// leader.
     pub(super) held: Vec<(CorrelationId, Command)>,
-    /// Whether a proposal has no answer yet.
+    /// Whether a proposal is in flight.
     pub(super) proposes: bool,
     /// Whether every proposal of the last decision was carried out.
     pub(super) is_content: bool,
@@ -121,13 +125,14 @@ pub(super) struct Leading {
     pub(super) transfers: bool,
     pub(super) reachability: Reachability,
     pub(super) stragglers: Stragglers,
-    /// The last entry that has shortened the lease, and since when this leadership knows it.
+    /// The index of the last entry that shortened the lease, and when this leadership first saw it.
     pub(super) shortened: Option<(LogIndex, Instant)>,
     /// The members that should lead instead, once the queue is empty.
     pub(super) successors: Vec<RaftId>,
     /// When to decide next at the latest.
     pub(super) next: Instant,
-    /// Until when a new state alone is no reason to decide, after a proposal was refused.
+    /// The end of the backoff after a refused proposal. Until then, a new state alone does not
+    /// trigger a decision.
     pub(super) rests_until: Instant,
     /// Whether the state has changed since the last decision.
     pub(super) is_news: bool,
@@ -141,7 +146,7 @@ pub(super) struct Leading {
 }
 
 impl Leading {
-    /// Takes note of a new state.
+    /// Records that the state has changed.
     pub(super) const fn take_news(&mut self) {
         self.is_news = true;
     }
@@ -170,15 +175,17 @@ pub(super) struct Probing {
     pub(super) due: Instant,
     /// When to probe the nodes that are down again.
     pub(super) down_due: Instant,
-    /// The nodes whose answer has not arrived yet. Each gets one probe at a time.
+    /// The nodes whose response has not arrived yet. Each gets one probe at a time.
     pub(super) waiting: BTreeSet<RaftId>,
-    /// The nodes that have answered, with their process and the time of the question.
+    /// The nodes that have responded, each with its incarnation and the time at which the probe was
+    /// sent.
     pub(super) seen: BTreeMap<RaftId, (Incarnation, Instant)>,
-    /// The targets of a node that does not lead. They depend on the epoch and the leader.
+    /// The cached probe targets of a node that is not the leader, with the epoch and the leader
+    /// that they depend on.
     pub(super) targets: Option<(Epoch, Option<RaftId>, Vec<RaftId>)>,
 }
 
-/// The content of a report that other nodes may wait for.
+/// The content of a heartbeat that other nodes may be waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct News {
     /// Up to this epoch, this node has released the partitions that it has lost.
@@ -188,17 +195,18 @@ pub(super) struct News {
     pub(super) health: HealthReport,
 }
 
-/// The reports of one process.
+/// The heartbeat state of one process.
 #[derive(Debug)]
 pub(super) struct Reporting {
     pub(super) pace: Pace,
     pub(super) said: Option<News>,
-    /// When the last report was due and this process sent it, or tried to.
+    /// When this process last sent a heartbeat, or tried to.
     pub(super) tried_at: Option<Instant>,
-    /// Whether this process has woken up too late since the last report.
+    /// Whether this process has woken up too late since the last heartbeat.
     pub(super) late: bool,
     pub(super) unanswered: usize,
-    /// The progress of the copies on this node, and how much of it the leader of a term has received.
+    /// The progress of the copies on this node, and how much of it the leader of a term has
+    /// received.
     pub(super) own: ProgressTracker,
     pub(super) told: CopiesSeen,
     /// The progress of the copies on other nodes.
@@ -234,19 +242,20 @@ impl Reporting {
         }
     }
 
-    /// Notices that this process woke up this much later than it asked for.
+    /// Records that this process woke up `late_by` later than it requested.
     pub(super) fn woke(&mut self, late_by: Duration) {
         self.late |= late_by > self.pace.interval;
     }
 
-    /// Returns whether the last report was due longer than `patience` ago.
+    /// Returns whether the last attempt to send a heartbeat was at least `patience` ago, or there
+    /// was none.
     pub(super) fn is_late(&self, now: Instant, patience: Duration) -> bool {
         self.tried_at
             .is_none_or(|at| now.saturating_since(at) >= patience)
     }
 }
 
-/// What a leader knows about connections to it.
+/// What a leader knows about whether other members can connect to it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Reachability {
     /// No quorum has confirmed this leadership yet.
@@ -254,6 +263,6 @@ pub(super) enum Reachability {
     Unknown,
     /// A quorum has followed since this time, and no request has arrived.
     Doubtful(Instant),
-    /// A request has arrived, or the transfer was tried.
+    /// A request has arrived, or the leader has already tried to transfer its leadership.
     Decided,
 }

@@ -1,16 +1,19 @@
-//! Indirect probes: each member probes a few others, and tells the leader in its heartbeats which nodes it
-//! has seen.
+//! Indirect probes: each member probes a few others, and tells the leader in its heartbeats which
+//! nodes it has seen.
 //!
-//! [`Mesh`] decides which node probes which. The detector evaluates the sightings: the leader does not mark a
-//! node down whose heartbeats it misses, but that other members reach.
+//! [`Mesh`] decides which node probes which. The detector evaluates the sightings: the leader does
+//! not mark a node down whose heartbeats it misses, but that other members reach.
 //!
-//! The leader itself probes the nodes that are joining. They are members from their admission on, but can send
-//! heartbeats only when they have opened their Raft log and caught up with it, which may take long.
+//! The leader itself probes the nodes that are joining. They are members from their admission on,
+//! but can send heartbeats only when they have opened their Raft log and caught up with it, which
+//! may take long.
 //!
-//! It also probes the nodes whose heartbeats are late. After a network partition, a node may still send heartbeats to
-//! an earlier leader, and the members that probe it may be on the other side. A dead process refuses the connection.
+//! The leader also probes the nodes whose heartbeats are late. After a network partition, a node
+//! may still send heartbeats to an earlier leader, and the members that probe it may be on the
+//! other side. A dead process refuses the connection.
 //!
-//! The other members probe the nodes that are down, less often. One that responds may only lack the link to the leader.
+//! The other members probe the nodes that are down, less often. A node that responds may only lack
+//! the link to the leader.
 
 use alloc::vec::Vec;
 
@@ -35,7 +38,8 @@ impl Member {
             return self.probing.due;
         }
         let interval = self.settings.timing.heartbeat;
-        // With the next heartbeat, so that an idle node wakes once for both.
+        // Schedule the next probes together with the next heartbeat, so that an idle node wakes
+        // once for both.
         let left = self.reporting.pace.left(Urgency::None, time.now);
         self.probing.due = time.now + if left.is_zero() { interval } else { left };
         let asked_at = time.now;
@@ -46,7 +50,7 @@ impl Member {
             let purpose = Purpose::Probe { target, asked_at };
             let joining = self.state.node(target);
             if let Some(node) = joining.filter(|node| node.status == NodeStatus::Joining) {
-                // A joining node does not answer probes yet.
+                // A joining node does not respond to probes yet.
                 let to = Receiver::Address(self.addresses.peer(node).address);
                 self.send(purpose, to, PeerRequest::Identify, asked_at, IDENTIFY_LIMIT);
             } else {
@@ -90,7 +94,7 @@ impl Member {
         targets
     }
 
-    /// Handles the answer to a probe, or its absence.
+    /// Handles the response to a probe, or the lack of one.
     pub(super) fn probe_answered(
         &mut self,
         target: RaftId,
@@ -118,8 +122,9 @@ impl Member {
                     self.saw(target, who.incarnation, asked_at, now);
                 }
             }
-            // A secured cluster lets a removed member neither probe nor follow the log, and the leader that it knows may
-            // be gone. The response to a heartbeat tells it of its removal.
+            // In a secured cluster, a removed member can neither probe nor follow the log, and the
+            // leader that it knows may be gone. So send a heartbeat to the target: the response
+            // tells this node if it was removed.
             Err(NoReply::Foreign(_))
                 if self.status == Participation::Member && self.state.is_live(target) =>
             {
@@ -145,7 +150,7 @@ impl Member {
             .handle_sighting(me, node, process, age, now);
     }
 
-    /// Returns the sightings that are recent enough to count, and forgets the others.
+    /// Returns the sightings that are still valid, and drops the expired ones.
     pub(super) fn sightings(&mut self, now: Instant) -> Vec<Sighting> {
         let patience = self.settings.timing.wait();
         let age = |asked_at: Instant| now.saturating_since(asked_at);

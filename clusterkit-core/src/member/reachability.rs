@@ -1,7 +1,7 @@
 //! A leader that no other member can connect to transfers its leadership.
 //!
-//! A node whose name does not resolve yet can win an election, because it opens the connections for that itself. No heartbeat
-//! reaches it then, so it would mark all other nodes down.
+//! A node whose name does not resolve yet can win an election, because it opens the connections for
+//! that itself. No heartbeat reaches it then, so it would mark all other nodes down.
 
 use alloc::vec::Vec;
 
@@ -11,12 +11,14 @@ use crate::lease::LeadershipProof;
 use crate::time::Instant;
 
 impl Member {
-    /// Transfers the leadership, once per term, if a quorum has followed for half a lease without sending any request.
+    /// Transfers the leadership, once per term, if a quorum has followed for half a lease without
+    /// sending any request.
     pub(super) fn check_reachability(&mut self, proof: LeadershipProof, now: Instant) {
         if !self.leadership.is_leader || proof.term != self.leadership.term {
             return;
         }
-        // Requests go to the address in the state. After a move, only this leader can announce its new one.
+        // Requests go to the address in the replicated state. If this leader's address has changed,
+        // only the leader itself can announce the new address.
         let known = self.state.node(self.settings.me);
         if known.is_none_or(|node| node.peer_address() != self.settings.spec.peer_address()) {
             return;
@@ -33,7 +35,7 @@ impl Member {
                     .map(|node| node.raft_id)
                     .filter(|id| *id != self.settings.me);
                 let others: Vec<_> = others.collect();
-                // Of two nodes, the leader alone is the quorum: the other one may be dead.
+                // With two nodes, the leader alone is the quorum, so the other node may be dead.
                 if others.len() >= 2 {
                     self.hand_over(others);
                 }

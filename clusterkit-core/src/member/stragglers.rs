@@ -1,7 +1,8 @@
-//! [`Stragglers`]: members that reach the leader, but not an external log.
+//! [`Stragglers`]: members that reach the leader, but not the log of an external control plane.
 //!
-//! Their heartbeats count, but they get no lease once the epoch has risen, so their partitions would be unavailable for
-//! as long as that lasts. The leader treats them as down. On Raft, a member that reaches the leader gets the log too.
+//! Their heartbeats are accepted, but they get no lease once the epoch has risen, so their
+//! partitions would be unavailable for as long as they are cut off from the log. The leader
+//! therefore treats them as down. On Raft, a member that reaches the leader gets the log too.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -9,20 +10,23 @@ use core::time::Duration;
 use crate::id::{LogIndex, RaftId};
 use crate::time::Instant;
 
-/// For how many leases a member may lack an entry.
+/// How long a member may lack a committed entry, in leases.
 pub(super) const LAG_LEASES: u32 = 3;
 
 /// The members that lack an entry which this leader has applied.
 #[derive(Debug, Default)]
 pub(super) struct Stragglers {
-    /// The index that each of them has to reach, and since when.
+    /// For each such member, the log index that it has to reach, and since when it has lacked that
+    /// entry.
     behind: BTreeMap<RaftId, (LogIndex, Instant)>,
-    /// The last confirmation of this leader. Only the time in which the log works is held against a member.
+    /// When this leader was last confirmed. Only the time during which the log is available counts
+    /// towards a member's timeout.
     confirmed_at: Instant,
 }
 
 impl Stragglers {
-    /// Records a confirmation of this leader. After an outage of the log, every member gets the full time again.
+    /// Records a confirmation of this leader. After an outage of the log, the timeout of every
+    /// member restarts.
     pub(super) fn confirmed(&mut self, at: Instant, lease: Duration) {
         if at > self.confirmed_at + lease {
             self.behind.clear();
@@ -30,7 +34,8 @@ impl Stragglers {
         self.confirmed_at = self.confirmed_at.max(at);
     }
 
-    /// Records that `node` has `applied` of the `committed` entries. Returns whether it has lacked one for `timeout`.
+    /// Records that `node` has applied the log up to `applied`, while it is committed up to
+    /// `committed`. Returns whether the node has lacked an entry for longer than `timeout`.
     pub(super) fn is_cut_off(
         &mut self,
         node: RaftId,
@@ -55,7 +60,8 @@ mod tests {
 
     const LEASE: Duration = Duration::from_secs(1);
 
-    /// Returns the first second at which a member is cut off. The leader is confirmed in the `seconds`.
+    /// Returns the first second at which a member is cut off. The leader is confirmed at each of
+    /// the given `seconds`.
     fn cut_off_at(seconds: &[u32], indexes: impl Fn(u64) -> (u64, u64)) -> Option<u32> {
         let mut stragglers = Stragglers::default();
         seconds.iter().copied().find(|&second| {

@@ -1,5 +1,5 @@
-//! Keeps the holder and the leader on the [`LeaseTerms`] of the log, and changes them to the timing of the leader.
-//! [`crate::lease`] says why that is safe.
+//! Makes the lease holder and the leader use the [`LeaseTerms`] of the log, and changes those terms
+//! to the leader's own timing. [`crate::lease`] says why that is safe.
 
 use super::{Member, Time};
 use crate::command::Command;
@@ -15,7 +15,8 @@ impl Member {
         if let Some(agreed) = self.state.lease_terms() {
             return agreed;
         }
-        // The log of an early release has no terms, and a process of that release may still hold a lease of any profile.
+        // The log of an early release has no terms, and a process of that release may still hold a
+        // lease of any profile.
         let longest = if self.state.cluster().is_some() {
             LeaseTiming::WAN
         } else {
@@ -48,7 +49,8 @@ impl Member {
         }
     }
 
-    /// Returns the command that takes the terms towards the timing of this leader, if one is due.
+    /// Returns the command that moves the lease terms towards the timing of this leader, if a
+    /// change is due.
     pub(super) fn change_terms(&self, time: Time) -> Option<Command> {
         let agreed = self.state.lease_terms();
         let wait = self.terms().wait;

@@ -1,4 +1,4 @@
-//! Tests of [`Member`], with a log that the test answers itself.
+//! Tests of [`Member`], in which the test itself plays the Raft log and responds to the proposals.
 
 use alloc::boxed::Box;
 use alloc::vec;
@@ -29,7 +29,7 @@ fn spec(number: u8, start: u64) -> NodeSpec {
     spec
 }
 
-/// Returns the response of the process `spec` to a call back.
+/// Returns the response of the process `spec` to the leader's callback.
 fn greeting(spec: NodeSpec) -> PeerReply {
     PeerReply::Identify(Box::new(Greeting {
         from: Peer {
@@ -361,7 +361,7 @@ fn a_lost_report_does_not_delay_the_next_one_and_few_wait_for_an_answer() {
         sent += reports(&node.wait(INTERVAL)).len();
     }
     assert_eq!(sent, 10, "the limit of an answer is three intervals");
-    // The clock stands still for the requests: none of them ends.
+    // The clock stands still for the requests, so none of them times out.
     let open = node.member.correlation_ids.values();
     let open = open.filter(|(_, purpose)| matches!(purpose, Purpose::Heartbeat { .. }));
     assert!(open.count() <= 4);
@@ -371,7 +371,7 @@ fn a_lost_report_does_not_delay_the_next_one_and_few_wait_for_an_answer() {
 fn an_idle_node_sends_its_probes_together_with_its_heartbeat() {
     let mut node = Node::announced();
     node.wait(INTERVAL / 3);
-    // The news of another term moves the heartbeats.
+    // A new term triggers a heartbeat at once, which shifts the heartbeat schedule.
     assert_eq!(reports(&node.see(RaftId::BOOTSTRAP, 2)).len(), 1);
     node.wait(INTERVAL - INTERVAL / 3);
     node.wait(INTERVAL / 3);
@@ -494,17 +494,18 @@ fn a_leader_decides_while_a_placement_is_computed_and_only_in_its_own_term() {
     assert!(proposals(&outputs).iter().all(|(_, term, _)| *term == 3));
 }
 
-/// All that a leader gets from a node that sends no heartbeats.
+/// The only sign of life that a leader gets from a node that sends no heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sign {
     AnswersProbes,
-    /// It repeats its announcement, and answers the call back.
+    /// The node repeats its announcement, and responds to the callback.
     CatchesUp,
     /// A new process announces itself once, just before the heartbeat timeout.
     RestartsLate,
 }
 
-/// Returns the nodes that a leader marks down in `rounds` intervals without heartbeats. The third node gives the `sign`.
+/// Returns the nodes that a leader marks down in `rounds` intervals without heartbeats. The third
+/// node gives the `sign`.
 fn marked_down_without_heartbeats(sign: Sign, rounds: u64) -> Vec<RaftId> {
     let mut node = Node::announced();
     let process = spec(3, 1 + u64::from(sign == Sign::RestartsLate));
@@ -681,7 +682,7 @@ fn a_new_leader_marks_its_dead_predecessor_down_once_it_has_heard_the_others_and
     let other = other.raft_id;
     let time = node.time();
     node.member.handle_death(dead, spec(1, 1).incarnation, time);
-    // This one names another process than the log does.
+    // This death notice names a different process than the log does.
     node.member
         .handle_death(other, spec(3, 2).incarnation, time);
     let outputs = node.see(node.me(), 2);

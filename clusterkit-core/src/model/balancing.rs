@@ -146,14 +146,16 @@ pub struct LoadStep {
     pub partition: PartitionId,
     /// The node that gives up the primary role, or its replica.
     pub from: RaftId,
-    /// The node that takes it.
+    /// The node that takes the primary role or the replica.
     pub to: RaftId,
-    /// Whether `to` copies the replica of `from`, and takes its role with it. Otherwise it has a replica already.
+    /// Whether `to` copies the replica of `from`, and takes over the role of that replica.
+    /// Otherwise `to` has a replica already.
     pub is_copy: bool,
     /// The reason.
     pub cause: StepCause,
-    /// The partition, and the two nodes before the step, in permille: of a node's share of the load, or of its disk.
-    /// Zero in the step of an operator.
+    /// The figures of the partition, of `from` and of `to` before the step. Each is a load in
+    /// permille of a node's share or, in a step for disk space, a size in permille of a node's
+    /// disk. All are zero in a step that an operator requested.
     pub figures: [u32; 3],
 }
 

@@ -52,7 +52,8 @@ pub const CODES: &[&str] = &[
     "too_few_nodes",
 ];
 
-/// These findings say what is wrong with the nodes of their subject, and how to cure it.
+/// The findings that are root causes: they say what is wrong with the nodes in their subject, and
+/// how to fix it.
 pub(crate) const CAUSES: &[&str] = &[
     "no_primary",
     "blocked_primary",
@@ -66,7 +67,8 @@ pub(crate) const CAUSES: &[&str] = &[
     "hook",
 ];
 
-/// These findings need no cure of their own while a cause of a higher rank is about the same nodes.
+/// The findings that need no remedy of their own while a higher-ranked cause is about the same
+/// nodes.
 pub(crate) const SYMPTOMS: &[&str] = &[
     "node_down",
     "unhealthy",
@@ -78,5 +80,5 @@ pub(crate) const SYMPTOMS: &[&str] = &[
     "disk_nearly_full",
 ];
 
-/// These findings need no cure of their own during an outage.
+/// The findings that need no remedy of their own during an outage.
 pub(crate) const SYMPTOMS_OF_OUTAGES: &[&str] = &["under_replicated", "requests"];

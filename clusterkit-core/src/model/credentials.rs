@@ -26,7 +26,8 @@ pub struct Security {
     pub authorities: Vec<Authority>,
     /// The tokens, the oldest first.
     pub tokens: Vec<TokenRecord>,
-    /// Invalid tokens whose records were dropped to make room. Adding one of them again has no effect.
+    /// Invalid tokens whose records were dropped to make room. Adding one of them again has no
+    /// effect.
     #[serde(default)]
     pub spent: Vec<TokenId>,
     /// The CA rotation in progress. Invariant: `Some` exactly if there are two CAs.
@@ -73,16 +74,19 @@ pub struct Authority {
     pub certificate: Arc<[u8]>,
 }
 
-/// A CA rotation: the cross-signed certificates, and the overlap period in which both CAs are trusted.
+/// A CA rotation: the cross-signed certificates, and the overlap period in which both CAs are
+/// trusted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_structs, reason = "a record of the log")]
 pub struct CaRotation {
     /// The previous CA.
     pub former: KeyId,
-    /// The new CA's certificate, cross-signed by the previous CA: for clients that trust only the previous one.
+    /// The new CA's certificate, cross-signed by the previous CA: for clients that trust only the
+    /// previous one.
     #[serde(with = "crate::bytes")]
     pub link: Arc<[u8]>,
-    /// The previous CA's certificate, cross-signed by the new CA: for nodes whose certificate the previous one issued.
+    /// The previous CA's certificate, cross-signed by the new CA: for nodes whose certificate the
+    /// previous one issued.
     #[serde(with = "crate::bytes")]
     pub back: Arc<[u8]>,
     /// When the CA was replaced.
@@ -169,7 +173,8 @@ pub struct TokenRecord {
     pub name: Arc<str>,
     /// What it authorizes.
     pub grant: Grant,
-    /// The CA's certificate, cross-signed with the token's key, so that the holder can authenticate the cluster.
+    /// The CA's certificate, cross-signed with the token's key, so that the holder can authenticate
+    /// the cluster.
     #[serde(with = "crate::bytes")]
     pub introduction: Arc<[u8]>,
     /// When it was created.

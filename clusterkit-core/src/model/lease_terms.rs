@@ -1,4 +1,5 @@
-//! The length of leases: [`LeaseTiming`] as a node is configured, and [`LeaseTerms`] as the cluster has agreed.
+//! The length of leases: [`LeaseTiming`] as a node is configured, and [`LeaseTerms`] as the cluster
+//! has agreed.
 //!
 //! `member/terms.rs` applies and changes the terms.
 
@@ -21,8 +22,8 @@ use crate::planted;
 )]
 pub struct LeaseTiming {
     /// How often a node requests a renewal. Default 100 ms; 1 ms to a third of the lease. If it is
-    /// too long, a few lost requests let the lease expire; if it is too short, the requests load the
-    /// leader.
+    /// too long, a few lost requests let the lease expire; if it is too short, the requests load
+    /// the leader.
     pub heartbeat: Duration,
     /// How long a granted lease lasts. Default 1 s; 10 ms to 10 min. If it is too short, a pause of
     /// the machine lets it expire; if it is too long, every failover takes longer.
@@ -99,7 +100,8 @@ impl Default for LeaseTiming {
     }
 }
 
-/// The length of all leases. It is zero in a new cluster, until the first leader has set it.
+/// The lease timing that the whole cluster has agreed on. It is zero in a new cluster, until the
+/// first leader has set it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LeaseTerms {
@@ -107,17 +109,19 @@ pub struct LeaseTerms {
     pub heartbeat: Duration,
     /// How long a lease lasts that is requested under these terms.
     pub lease: Duration,
-    /// How long every leader waits for a lease. It covers the longer leases of earlier terms until they have expired.
+    /// How long every leader waits for a lease to expire. The wait also covers the longer leases of
+    /// earlier lease terms until those have expired.
     pub wait: Duration,
 }
 
 impl LeaseTerms {
-    /// The drift that every lease tolerates, in parts per million. It is one twelfth: the fastest slew of chrony, which
-    /// also applies to the monotonic clock.
+    /// The clock drift that every lease tolerates, in parts per million. It is one twelfth: the
+    /// fastest slew rate of chrony, whose slewing also applies to the monotonic clock.
     pub const SLEW_PPM: u32 = 83_334;
 
-    /// Returns how much of the lease a holder uses. That ends before the wait, even if the clock of the holder is slowed by
-    /// [`Self::SLEW_PPM`] while that of the leader is sped up.
+    /// Returns the part of the lease that a holder uses. That part ends before the leader's wait
+    /// does, even if the holder's clock is slowed by [`Self::SLEW_PPM`] while the leader's clock is
+    /// sped up.
     pub(crate) fn usable(self) -> Duration {
         planted!(LeaseIgnoresSlew => return self.lease);
         let safe =

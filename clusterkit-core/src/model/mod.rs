@@ -1,7 +1,9 @@
-//! The plain data that the higher parts share with the lower ones, above all with commands and the state.
+//! The plain data types that the higher layers share with the lower ones, above all with commands
+//! and the state.
 //!
-//! The state contains the records of tokens, for example, while `security` reads the state to authenticate a peer. With
-//! the records here, that dependency has one direction. Each part re-exports its types, so users never see this module.
+//! For example, the state contains the records of tokens, while `security` reads the state to
+//! authenticate a peer. Keeping the records here avoids a dependency cycle between the two. Each
+//! part re-exports its types, so users never see this module.
 
 pub(crate) mod balancing;
 pub(crate) mod clocks;

@@ -1,4 +1,5 @@
-//! [`SlowNode`]: the record of a node that is much slower than its peers. `slowness` finds such nodes.
+//! [`SlowNode`]: the record of a node that is much slower than its peers. `slowness` finds such
+//! nodes.
 
 use core::time::Duration;
 
@@ -7,13 +8,15 @@ use serde::{Deserialize, Serialize};
 use crate::id::RaftId;
 use crate::time::UnixMillis;
 
-/// For how long a node measures in one round.
+/// The length of one round of measurement on a node.
 pub const ROUND: Duration = Duration::from_secs(1);
 
-/// For so many rounds, a node must be fast before it returns for the first time.
+/// The number of rounds for which a slow node must be fast again before it gets its roles back for
+/// the first time.
 const QUIET_ROUNDS: u32 = 5;
 
-/// Each relapse doubles that time, up to about ten minutes.
+/// Each relapse doubles the time for which the node must be fast, at most this many times, which
+/// gives about ten minutes.
 const DOUBLINGS_MAX: u32 = 7;
 
 /// What makes a node slow.
@@ -62,14 +65,14 @@ pub struct SlowNode {
     /// What makes it slow.
     pub resource: Resource,
     pub(crate) since: UnixMillis,
-    /// `None` while the node is slow.
+    /// When the node stopped being slow. `None` while it is slow.
     pub(crate) until: Option<UnixMillis>,
     /// How often the same resource of this node has turned slow again.
     pub(crate) relapses: u32,
 }
 
 impl SlowNode {
-    /// Returns for how long the node must be fast before it returns.
+    /// Returns how long the node must be fast before it gets its roles back.
     pub(crate) fn quiet_time(&self) -> Duration {
         ROUND * (QUIET_ROUNDS << self.relapses.min(DOUBLINGS_MAX))
     }

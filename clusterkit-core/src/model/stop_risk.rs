@@ -1,4 +1,5 @@
-//! [`MayStop`]: the risks of stopping nodes, and their text. [`may_stop`](crate::adjust::may_stop()) finds them.
+//! [`MayStop`]: the risks of stopping nodes, and their text.
+//! [`may_stop`](crate::adjust::may_stop()) finds them.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -20,7 +21,8 @@ pub struct MayStop {
     pub epoch: Epoch,
     /// The risks, the worst first; empty if the nodes can be stopped.
     pub risks: Vec<StopRisk>,
-    /// The nodes whose replicas do not count in [`StopRisk::BelowMinInSync`], because their disks are full.
+    /// The nodes whose replicas do not count in [`StopRisk::BelowMinInSync`], because their disks
+    /// are full.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub full_disks: Vec<NodeId>,
 }
@@ -148,7 +150,8 @@ impl fmt::Display for TooFew<'_> {
     }
 }
 
-/// Returns the risks of partitions that would have no replica, and of those that would have too few.
+/// Returns the risks for the `lost` partitions, which would have no replica, and for the `short`
+/// ones, which would have too few.
 pub(crate) fn copy_risks(
     lost: Vec<PartitionId>,
     short: Vec<PartitionId>,

@@ -11,15 +11,16 @@ use crate::id::{NodeId, PartitionId, StageId};
 use crate::pause::Work;
 use crate::time::UnixMillis;
 
-/// A reason why an operation waits. In JSON the field `blocker` names it, next to its values.
+/// A reason why an operation waits. In JSON, the field `blocker` names the variant, and the
+/// variant's values are sibling fields.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "blocker", rename_all = "snake_case")]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named as the text names them")]
 pub enum Blocker {
-    /// A node has not reported that its transfer is complete. `copied` is its last reported progress, and `left_ms` the
-    /// remaining time at the same rate.
+    /// A node has not reported that its transfer is complete. `copied` is its last reported
+    /// progress, and `left_ms` the remaining time at the same rate.
     CopyUnanswered {
         node: NodeId,
         #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -46,8 +47,8 @@ pub enum Blocker {
         successor: NodeId,
         waited_ms: u64,
     },
-    /// A node is down, and its replicas are not replaced until the repair delay expires. The delay is longer when the
-    /// node has failed several times: see `outages`.
+    /// A node is down, and its replicas are not replaced until the repair delay expires. The delay
+    /// is longer when the node has failed several times: see `outages`.
     RepairDelay {
         node: NodeId,
         until: UnixMillis,
@@ -57,7 +58,8 @@ pub enum Blocker {
     },
     /// An operator has paused the work.
     Paused { work: Work, reason: String },
-    /// Protected mode: too many nodes are down, so only partitions below `min_in_sync` get new replicas.
+    /// Protected mode: too many nodes are down, so only partitions below `min_in_sync` get new
+    /// replicas.
     Protected,
     /// The limits of concurrent moves are reached.
     MoveLimits {
@@ -89,7 +91,7 @@ pub enum Blocker {
 
 impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Whole seconds, from one second on.
+        // Durations of one second or more are rounded down to whole seconds.
         let waited = |ms: &u64| match *ms {
             ms if ms >= 1_000 => Duration::from_secs(ms / 1_000),
             ms => Duration::from_millis(ms),

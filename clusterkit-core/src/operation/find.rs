@@ -18,9 +18,9 @@ use crate::time::UnixMillis;
 /// How long an admitted node may take to catch up before the operation is overdue.
 const JOIN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Returns the operations in `state` at `now`: first nodes, then the plan, then partitions in
-/// order. `protected`: whether protected mode is on, if known. `copies`: the reported progress of
-/// transfers.
+/// Returns the operations in `state` at `now`: first the operations of nodes, then the plan, then
+/// the operations of partitions in order. `protected` says whether protected mode is on, if that is
+/// known. `copies` is the reported progress of transfers.
 #[must_use]
 pub fn operations(
     state: &ClusterState,
@@ -311,7 +311,7 @@ impl Survey<'_> {
         self.judged(operation)
     }
 
-    /// Returns what the copy of the partition `id` to a new holder waits for.
+    /// Returns the blocker for the transfer of the partition `id` to a joining node.
     fn unanswered(&self, id: PartitionId, joining: &Joining) -> Option<Blocker> {
         let node = self.named(joining.node)?;
         if !self.state.is_live(joining.node) {
@@ -320,7 +320,7 @@ impl Survey<'_> {
         self.copying(id, joining.node, joining.stage, joining.asked_at)
     }
 
-    /// Returns how far `node` is with its copy of the partition `id`.
+    /// Returns the blocker that shows the progress of `node` in copying the partition `id`.
     fn copying(
         &self,
         id: PartitionId,
@@ -341,7 +341,8 @@ impl Survey<'_> {
         })
     }
 
-    /// Adds the copy that has not advanced for the longest time, if `concerned` partitions are copied.
+    /// Adds a blocker for the transfer that has not advanced for the longest time, among the
+    /// partitions that are `concerned`.
     fn add_slowest(&self, concerned: impl Fn(&Partition) -> bool, operation: &mut Operation) {
         let mut slowest: Option<(UnixMillis, PartitionId, &Joining)> = None;
         for (id, partition) in self.state.partitions_by_id() {
@@ -532,7 +533,7 @@ impl Survey<'_> {
     }
 }
 
-/// The most blockers that one operation names, not counting those of the whole cluster.
+/// The maximum number of blockers that one operation lists, not counting the cluster-wide blockers.
 const BLOCKERS_MAX: usize = 16;
 
 /// Returns when a copy last advanced.

@@ -1,7 +1,7 @@
 //! [`Operation`]: a long-running task of the cluster, with its progress and what it waits for.
 //!
-//! Operations are derived from the replicated state, so every node can list them. Only the leader knows
-//! whether protected mode is on. [`crate::coordinator`] handles operations that exceed their
+//! Operations are derived from the replicated state, so every node can list them. Only the leader
+//! knows whether protected mode is on. [`crate::coordinator`] handles operations that exceed their
 //! deadline; an operator may [cancel](Operation::cancel) some of them.
 
 mod blocker;
@@ -164,8 +164,8 @@ impl Operation {
     ///
     /// - Drain or leave: the node stays and takes data again.
     /// - Handover or restart: the node may be primary again.
-    /// - Plan: drops the moves that have not started and only serve the balance, until another
-    ///   change needs a new plan.
+    /// - Plan: drops the moves that have not started and only improve the balance. They stay
+    ///   dropped until another change needs a new plan.
     /// - Migration: stops the move, which starts again later unless its cause is cancelled too.
     /// - Cleanup: ends it without waiting for former holders.
     #[must_use]

@@ -11,10 +11,10 @@ use crate::node::NodeStatus;
 use crate::partition::Partition;
 use crate::state::ClusterState;
 
-/// Returns the most urgent pending work of the cluster, or `None` when it is settled. In a
-/// settled cluster, every partition has a primary and as many in-sync replicas as possible, every
-/// expected node is up and healthy, and no plan, move, handover or restart is pending.
-/// A slow node is no pending work once it is bypassed.
+/// Returns the most urgent pending work of the cluster, or `None` when it is settled. In a settled
+/// cluster, every partition has a primary and as many in-sync replicas as possible, every expected
+/// node is up and healthy, and no plan, move, handover or restart is pending. A slow node does not
+/// count as pending work once it is bypassed.
 #[doc(alias = "converged")]
 #[must_use]
 pub fn unsettled(state: &ClusterState) -> Option<String> {

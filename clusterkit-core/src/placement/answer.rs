@@ -29,8 +29,9 @@ pub(super) fn all_rows(problem: &Problem<'_>, members: impl Fn(usize, &mut Vec<u
     rows
 }
 
-/// Translates rows into positions: the primary, then members that stay in their present order, then
-/// new members by id. Frozen rows keep every member that exists, eligible or not.
+/// Translates rows from ranks into positions in the input. Each row has the primary first, then the
+/// members that stay, in their current order, then the new members by id. Frozen rows keep every
+/// member that exists, eligible or not.
 pub(super) fn present(problem: &Problem<'_>, rows: &Rows, chosen: &[u16]) -> Rows {
     let input = problem.input;
     let mut table = Rows::with_capacity(problem.partitions, problem.factor);
@@ -114,7 +115,8 @@ pub(super) fn primary_bound(problem: &Problem<'_>, targets: &Targets) -> u32 {
     bound(&led, floor, ceil, problem.partitions)
 }
 
-/// Returns how many of `total` units must move at least, if every node has `kept` units.
+/// Returns a lower bound on how many of the `total` units must move, given the units that each node
+/// has in `kept`.
 fn bound(kept: &[u32], floor: &[u32], ceil: &[u32], total: usize) -> u32 {
     let floors: i64 = floor.iter().map(|&least| i64::from(least)).sum();
     let mut missing = 0;

@@ -1,4 +1,5 @@
-//! The limit on the work of the exact search, and the reasons why the search stops without a result.
+//! The limit on the work of the exact search, and the reasons why the search stops without a
+//! result.
 
 /// Reason why the exact search stopped. The caller falls back to the systematic layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

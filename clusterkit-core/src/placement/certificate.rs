@@ -1,7 +1,7 @@
 //! The certificate: prices read from the residual network of the finished flows.
 //!
 //! When no residual cycle has a negative cost, the distances of the nodes, relative to the hub, are
-//! prices at which no row can be improved and no node would gain from another load. By linear
+//! prices at which no row can be improved and no node would gain from a different load. By linear
 //! programming duality these prices prove the minimum. `verify` checks them and shares no code with
 //! the solver.
 

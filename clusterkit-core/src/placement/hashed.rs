@@ -44,15 +44,15 @@ impl<'a> Picker<'a> {
     }
 
     /// Returns how many members the lower bounds of the zones demand, and how many a row has in
-    /// all.
+    /// total.
     pub(super) fn wanted(&self) -> [usize; 2] {
         let least = self.targets.zone_least.iter();
         let demanded = least.map(|&least| usize::from(least)).sum();
         [demanded, self.problem.factor]
     }
 
-    /// Tells whether `node` may join the row: in stage 0 up to the least of its zone, then up to
-    /// its most.
+    /// Returns whether `node` may join the row. Stage 0 fills the node's zone up to its lower
+    /// bound, and stage 1 up to its upper bound.
     pub(super) fn may_take(&self, stage: usize, node: u16) -> bool {
         let zone = usize::from(self.problem.zone[usize::from(node)]);
         let bounds = [&self.targets.zone_least, &self.targets.zone_most][stage];

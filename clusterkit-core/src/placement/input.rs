@@ -14,15 +14,15 @@ use super::rows::Rows;
 use crate::config::PARTITIONS_MAX;
 use crate::id::NodeId;
 
-/// The most nodes that a placement accepts.
+/// The maximum number of nodes that a placement accepts.
 pub const PLACEMENT_NODES_MAX: usize = 65_534;
 /// The largest replication factor that a placement accepts.
 pub const PLACEMENT_FACTOR_MAX: u32 = 64;
-/// The most indices that a table of rows may hold (current rows and hint alike).
+/// The maximum number of indices that a table of rows may hold (current rows and hint alike).
 pub const PLACEMENT_INDICES_MAX: usize = 1 << 24;
 /// How many times the share of primaries of a node may be halved.
 pub const RELUCTANCE_MAX: u8 = 3;
-/// The largest tolerance: balance does not count at all.
+/// The largest tolerance, at which balance is ignored entirely.
 pub const TOLERANCE_PERMILLE_MAX: u32 = 1_000;
 
 /// Eligibility of a node for replicas.
@@ -37,7 +37,7 @@ pub enum Availability {
     /// stays primary of its partitions until their moves are complete.
     Draining,
     /// The node is down and expected back. It keeps its replicas, up to its share, and receives new
-    /// ones only if there is no placement within the bounds without that.
+    /// ones only if no other placement is within the bounds.
     Absent,
     /// The node is gone, and its data is lost.
     Excluded,
@@ -51,21 +51,22 @@ pub struct PlacementNode {
     pub id: NodeId,
     /// The weight relative to other nodes. 0 is the same as [`Availability::Draining`].
     pub weight: u32,
-    /// The failure domain. Nodes of equal text are in one zone, the empty text included.
+    /// The failure domain. Nodes with the same string are in one zone, even if the string is empty.
     pub zone: Arc<str>,
     /// Whether the node may be given replicas.
     pub availability: Availability,
     /// Whether the node may be primary. Default true.
     pub may_be_primary: bool,
-    /// How often the node's share of primaries is halved, for a node that should be primary of few
-    /// partitions. Other nodes take over the rest by their weights. At most [`RELUCTANCE_MAX`]; a
-    /// larger value counts as that. Default 0. The share of replicas stays the same.
+    /// How many times the node's share of primaries is halved, for a node that should be primary of
+    /// few partitions. Other nodes take over the rest by their weights. At most [`RELUCTANCE_MAX`];
+    /// a larger value is treated as that maximum. Default 0. The share of replicas stays the same.
     pub reluctance: u8,
-    /// Whether the node gets a new replica only if no other node can take it. The caller of the strategy applies this
-    /// to the result.
+    /// Whether the node gets a new replica only if no other node can take it. The caller of the
+    /// strategy applies this to the result.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_nearly_full: bool,
-    /// The rank of its zone, if only that keeps the node from being primary: see `coordinator/primary_zones.rs`.
+    /// The rank of the node's zone, if that rank is the only reason why the node may not be
+    /// primary: see `coordinator/primary_zones.rs`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) fallback_rank: Option<usize>,
 }
@@ -114,7 +115,7 @@ impl PlacementNode {
         self
     }
 
-    /// Sets how often the share of primaries is halved.
+    /// Sets how many times the share of primaries is halved.
     #[must_use]
     pub const fn with_reluctance(mut self, reluctance: u8) -> Self {
         self.reluctance = reluctance;
@@ -153,8 +154,9 @@ pub struct PlacementPolicy {
     /// smaller value is raised to the default; a larger one trades spread for balance.
     pub max_per_zone: Option<u32>,
     /// How far the load of a node may exceed its share by weight because of the zones, in permille
-    /// of that share (1,500: half more). The cap per zone is raised until no node exceeds it, or
-    /// raising it no longer helps. Default: no limit. Ignored when `max_per_zone` is set.
+    /// of that share (1,500 allows 50 % more). The cap per zone is raised until no node exceeds
+    /// this limit, or raising the cap no longer helps. Default: no limit. Ignored when
+    /// `max_per_zone` is set.
     pub overload_limit_permille: Option<u32>,
     /// How far loads may differ from the fair share, in permille of the share, 0 to 1,000. Movement
     /// is minimal within this wider band. Default 0; 50 suits weights that are measured.
@@ -167,8 +169,8 @@ pub struct PlacementPolicy {
     /// How many steps the solver may take before it returns the systematic layout instead. Default:
     /// enough for every cluster within the limits of this module.
     pub work_limit: Option<u64>,
-    /// Keeps every member that takes data, regardless of balance: only missing replicas are added. The
-    /// caller of the strategy applies this to the result, and drops the certificate if the rows
+    /// Keeps every member that takes data, regardless of balance: only missing replicas are added.
+    /// The caller of the strategy applies this to the result, and drops the certificate if the rows
     /// change.
     pub keep_members: bool,
 }
@@ -186,15 +188,18 @@ pub struct PlacementInput {
     /// The current rows, primary first. Rows may be missing, short or long, and may contain a node
     /// twice or a node that does not exist: invalid entries are ignored.
     pub current: Rows,
-    /// Partitions whose row and primary must not change. Empty: none.
+    /// The partitions whose row and primary must not change. If the list is empty, no partition is
+    /// frozen.
     pub frozen: Vec<bool>,
     /// The last complete placement, as a hint: a node that returns gets its old partitions back if
-    /// that costs nothing. Empty: no hint. Never changes the number of moves.
+    /// that costs nothing. An empty table means no hint. The hint never changes the number of
+    /// moves.
     pub home: Rows,
     /// Settings of the operator.
     pub policy: PlacementPolicy,
-    /// While the cluster balances by load, the primary that each partition should have. The caller of the strategy
-    /// applies it to the result. Empty: the strategy chooses the primaries.
+    /// While the cluster balances by load, the primary that each partition should have. The caller
+    /// of the strategy applies it to the result. If the list is empty, the strategy chooses the
+    /// primaries.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub preferred: Vec<u16>,
 }
@@ -257,8 +262,8 @@ impl PlacementInput {
         input
     }
 
-    /// Returns the same input without outages and pauses, to see what each node should hold in the long run. `held` are
-    /// the partitions that are frozen only because of a pause.
+    /// Returns the same input without outages and pauses, to see what each node should hold in the
+    /// long run. `held` are the partitions that are frozen only because of a pause.
     #[must_use]
     pub fn undisturbed(&self, held: impl IntoIterator<Item = usize>) -> Self {
         let mut input = self.awaiting();
@@ -334,8 +339,8 @@ fn within(field: &str, value: usize, least: usize, most: usize) -> Result<(), Pl
     })
 }
 
-/// Reason why a placement input was rejected. Nothing has changed; a retry with the same input fails
-/// again.
+/// Reason why a placement input was rejected. Nothing has changed; a retry with the same input
+/// fails again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlacementError {
@@ -346,9 +351,9 @@ pub enum PlacementError {
         field: String,
         /// Its value, or its length for a list.
         value: usize,
-        /// The least allowed.
+        /// The minimum allowed.
         least: usize,
-        /// The most allowed.
+        /// The maximum allowed.
         most: usize,
     },
     /// Two nodes have the same id, so rows could not tell them apart.

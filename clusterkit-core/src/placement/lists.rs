@@ -1,11 +1,11 @@
 //! Lists of items, each item in at most one list: the places of a node, or the rows it is primary
 //! of.
 //!
-//! The solver spends most of its time walking lists, and neighbours in a list are far apart as
-//! items. So every list is a run of slots, not a chain of links. Removing an item marks its slot as
-//! gone. A new item takes the slot before the first one. A run without room drops its gone slots,
-//! or moves to the end of all slots, where it has room to grow. The user of the lists defines the
-//! meaning of items and lists.
+//! The solver spends most of its time walking lists, and neighbours in a list have item numbers
+//! that are far apart. So every list is a contiguous run of slots, not a linked list. Removing an
+//! item marks its slot as gone. A new item takes the slot before the first one. A run without room
+//! drops its gone slots, or moves to the end of all slots, where it has room to grow. The user of
+//! the lists defines the meaning of items and lists.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -65,7 +65,7 @@ impl Lists {
         }
     }
 
-    /// Puts an item that is in no list at the head of one.
+    /// Puts an item that is in no list at the head of `list`.
     pub(super) fn link(&mut self, item: usize, list: usize) {
         if self.runs[list].head == self.runs[list].base {
             self.make_room(list);
@@ -127,7 +127,7 @@ impl Lists {
         (0..self.runs.len()).map(|list| self.start(list)).collect()
     }
 
-    /// Returns the cursor behind an item of a list.
+    /// Returns the cursor that follows `item` in `list`.
     pub(super) fn after(&self, item: usize, list: usize) -> Cursor {
         self.first_of(self.slot_of[item] + 1, self.runs[list].end)
     }

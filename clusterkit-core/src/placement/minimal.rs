@@ -22,11 +22,12 @@ use super::{PlacementStrategy, stage, systematic};
 const WORK_LEAST: u64 = 1 << 26;
 const WORK_PER_UNIT: u64 = 1 << 12;
 
-/// The largest problem, in replicas, that is solved again with other tie-breaks, and how often.
+/// The largest problem, in replicas, that is solved again with other tie-breaks, and the maximum
+/// number of further attempts.
 ///
 /// Among the placements with the fewest moves, the one with the fewest primary changes cannot be
-/// found by a flow. With many partitions ties even out; with few they matter, and another attempt
-/// is cheap.
+/// found by a flow. With many partitions the effects of tie-breaks even out; with few partitions
+/// they matter, and another attempt is cheap.
 const SMALL: usize = 1_024;
 const ATTEMPTS: u32 = 12;
 
@@ -40,7 +41,7 @@ const ATTEMPTS: u32 = 12;
 ///   present nodes take the rest and determine the spread over zones. If that leaves no placement
 ///   (mostly because fewer nodes are present than the replication factor), absent nodes count as
 ///   present, and [`Certificate::awaits`] is set.
-/// - Primaries are balanced by weight; with the rows found, no fewer of them could change.
+/// - Primaries are balanced by weight, and as few of them change as the chosen rows allow.
 ///
 /// The strategy does not know the size or traffic of partitions: all count as equal.
 ///
@@ -104,8 +105,8 @@ struct Solution {
 }
 
 impl Solution {
-    /// Returns the cost that matters after the number of moves: violations and changes of
-    /// primaries.
+    /// Returns the cost that breaks ties in the number of moves: the violations of the primary
+    /// bounds, and the number of primary changes.
     fn lead_cost(&self, problem: &Problem<'_>) -> (u32, u32) {
         let chosen = self.primaries.chosen.iter().enumerate();
         let changed = chosen.filter(|&(partition, &node)| {

@@ -1,6 +1,7 @@
 //! Placement: computes which nodes hold each partition and which one is its primary.
 //!
-//! A *row* is the replica set of one partition, the primary first. A *move* copies one replica to a node.
+//! A *row* is the replica set of one partition, the primary first. A *move* copies one replica to a
+//! node.
 //!
 //! [`MinimalMove`] finds, for any current rows, a placement that is valid, exactly balanced within
 //! the zones and weights, and reached with the fewest moves possible. Its [`Certificate`] proves
@@ -11,8 +12,8 @@
 //! [`Rendezvous`] and [`Ring`] are stateless and guarantee less; they exist because many engineers
 //! know them.
 //!
-//! This module moves no data: its result is a target. The cluster state and the coordinator execute a
-//! plan step by step.
+//! This module moves no data: its result is a target. The cluster state and the coordinator execute
+//! a plan step by step.
 
 mod answer;
 mod budget;

@@ -4,10 +4,11 @@
 //! executes the steps decides when a step is complete. Several steps may run at the same time, as
 //! long as the steps of one partition stay in order.
 //!
-//! Invariants of every prefix: a row never has fewer live replicas than before, or than the target
-//! has, if that is less; the primary is always a member that holds data; a zone never holds more
-//! replicas of a row than before or after. A step counts as a unit: while it runs, the row has both
-//! the joining and the leaving node.
+//! Invariants after every prefix of the steps: a row never has fewer live replicas than it had
+//! before or than the target has, whichever is less; the primary is always a member that holds
+//! data; a zone never holds more replicas of a row than it does before or after the plan, whichever
+//! is more. A step counts as a unit: while it runs, the row has both the joining and the leaving
+//! node.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -43,8 +44,8 @@ pub enum StepKind {
     Remove,
 }
 
-/// One change of one row: `add` receives a replica; when the transfer is complete, `primary` becomes primary;
-/// then `drop` leaves. Parts that are `None` are skipped.
+/// One change of one row: `add` receives a replica; when the transfer is complete, `primary`
+/// becomes primary; then `drop` leaves. Parts that are `None` are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PlanStep {
@@ -68,8 +69,8 @@ pub struct PlanStep {
 
 /// Lists the steps from `input.current` to `target` in the order they should be started.
 ///
-/// `live[node]` says whether a node is reachable; positions beyond it are not. In one wave a node
-/// receives at most `per_node` replicas and sends at most as many (at least 1).
+/// `live[node]` says whether a node is reachable; nodes beyond the end of `live` are unreachable.
+/// In one wave a node receives at most `per_node` replicas and sends at most as many (at least 1).
 #[must_use]
 pub fn plan_steps(
     input: &PlacementInput,
@@ -229,8 +230,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the successor of a lost primary: the target's primary, else a member that stays,
-    /// else any.
+    /// Returns the successor of a lost primary: the target's primary if possible, otherwise a
+    /// member that stays, and otherwise any member.
     fn successor(&self, partition: usize, current: &[u16]) -> Option<u16> {
         let able = |node: &&u16| {
             self.serves(**node) && self.input.nodes[usize::from(**node)].may_be_primary
@@ -307,8 +308,8 @@ impl Planner<'_> {
     }
 }
 
-/// Sorts by urgency. Within a kind, rows with the fewest replicas come first, then destinations take
-/// turns.
+/// Sorts by urgency. Within a kind, rows with the fewest replicas come first, then destinations
+/// take turns.
 fn sort(drafts: &mut [Draft]) {
     let copies = |draft: &Draft| match draft.step.kind {
         StepKind::Repair => draft.copies,

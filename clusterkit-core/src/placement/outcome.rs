@@ -10,7 +10,7 @@ use super::input::PlacementInput;
 use super::rows::Rows;
 
 /// Cost of a primary change in the units of [`Certificate::primary_prices`]. A new primary that
-/// holds no data yet costs one more if another member holds it.
+/// holds no data yet costs one unit more if another member holds the data.
 pub const PRIMARY_CHANGE_COST: i64 = 1 << 20;
 /// Cost of each primary above or below a node's share, in the same units: more than any number of
 /// changes.
@@ -102,7 +102,8 @@ pub struct Certificate {
     /// The price of one replica per node, in moves: what the solver would pay to raise the load of
     /// the node by one.
     pub replica_prices: Vec<i32>,
-    /// The price per node of being primary of one partition, in the units of [`PRIMARY_CHANGE_COST`].
+    /// The price per node of being primary of one partition, in the units of
+    /// [`PRIMARY_CHANGE_COST`].
     pub primary_prices: Vec<i64>,
     /// The number of replicas of one partition that a zone may hold, as applied.
     pub per_zone: u32,
@@ -111,8 +112,8 @@ pub struct Certificate {
     /// Whether absent nodes count as present, so that new replicas may wait for their return. The
     /// certificate does not prove that the present nodes could not have taken these replicas.
     pub awaits: bool,
-    /// Zones at one of their bounds, whose shares have their own level: a node of the zone and the
-    /// level.
+    /// The zones that are at one of their bounds, and whose shares therefore have their own water
+    /// level. Each entry has a node of the zone and that level.
     pub zone_levels: Vec<(u16, (u128, u128))>,
 }
 
@@ -120,10 +121,10 @@ pub struct Certificate {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PlacementStats {
-    /// A lower bound for the number of moves, by counting alone.
+    /// A lower bound for the number of moves, derived only from the replica counts.
     pub moves_bound: u32,
-    /// A lower bound for the number of primary changes, by counting alone. Valid if every node can
-    /// be primary of its share.
+    /// A lower bound for the number of primary changes, derived only from the primary counts. Valid
+    /// if every node can be primary of its share.
     pub primary_bound: u32,
     /// Primaries above or below the shares because frozen rows or limits leave no choice.
     pub primary_violation: u32,

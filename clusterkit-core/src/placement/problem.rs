@@ -1,8 +1,8 @@
 //! The input in dense form: eligible nodes by id, numbered zones, cleaned rows.
 //!
-//! The solver works with *ranks*: positions in the list of eligible nodes sorted by id. The order
-//! of the input, unknown indices, repeated members and members that must leave cannot reach it.
-//! [`targets`](super::targets) computes the shares.
+//! The solver works with *ranks*: positions in the list of eligible nodes sorted by id. It
+//! therefore never sees the order of the input, unknown indices, repeated members or members that
+//! must leave. [`targets`](super::targets) computes the shares.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -39,8 +39,8 @@ pub(super) struct Problem<'a> {
     pub(super) free: Vec<u32>,
     /// Replicas in frozen rows per rank.
     pub(super) fixed: Vec<u32>,
-    /// The most replicas in free rows per rank: one per partition, or for an absent node those it
-    /// has.
+    /// For each rank, the maximum number of replicas in free rows: one per partition or, for an
+    /// absent node, the number that it already holds.
     pub(super) most: Vec<u32>,
     /// The current rows in ranks, primary first, without repetition; only eligible members.
     pub(super) held: Rows,

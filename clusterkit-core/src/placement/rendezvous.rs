@@ -1,9 +1,9 @@
 //! [`Rendezvous`]: weighted highest-random-weight hashing, in integers.
 //!
-//! Every node draws a reproducible lot for every partition; the smallest lots win. A node of weight
-//! `w` draws `-log2(u) / w` with `u` uniform, so the chance to win is proportional to the weight.
-//! The logarithm comes from a table of 256 values with linear interpolation. It is within 0.2 %
-//! where lots are won, and the same on every machine.
+//! Every node draws a reproducible score (its *lot*) for every partition; the smallest lots win. A
+//! node of weight `w` draws `-log2(u) / w` with `u` uniform, so the chance to win is proportional
+//! to the weight. The logarithm comes from a table of 256 values with linear interpolation. It is
+//! accurate to 0.2 % in the range of winning lots, and the same on every machine.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -27,9 +27,9 @@ const LOG2: [u64; (1 << TABLE_BITS) + 1] = log2_table();
 /// Rows depend on the nodes alone, not on the current rows, and a change of one node moves on
 /// average only what it must. An absent node gets no new replicas unless no other node is left.
 /// Replicas are on different nodes and spread over zones as evenly as the zones allow; frozen rows
-/// stay. It does *not* guarantee balance (loads vary like random numbers), minimal movement in a
-/// given case, or balanced primaries. Use it where a placement must be computed without knowing the
-/// current rows.
+/// stay. The strategy does *not* guarantee balance (loads vary like random numbers), minimal
+/// movement in a given case, or balanced primaries. Use it where a placement must be computed
+/// without knowing the current rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rendezvous;
@@ -111,7 +111,8 @@ const fn minus_log2(word: u64) -> u64 {
     // The bits after the leading one: the fraction of a number between 1 and 2.
     let fraction = (word << zeros) << 1;
     let step = (fraction >> (64 - TABLE_BITS)) as usize;
-    // 30 bits, so that the product with `rise`, which has 33, fits a word.
+    // Keep 30 bits, so that the product with the difference of two table entries, which has 33
+    // bits, fits a word.
     let within = (fraction << TABLE_BITS) >> 34;
     let between = ((LOG2[step + 1] - LOG2[step]) * within) >> 30;
     ((zeros as u64 + 1) << POINT) - LOG2[step] - between

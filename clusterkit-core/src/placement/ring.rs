@@ -15,7 +15,7 @@ use super::input::{PlacementError, PlacementInput};
 use super::outcome::Placement;
 use super::problem::Problem;
 
-/// The most points of one node.
+/// The maximum number of points of one node.
 const POINTS_MAX: u64 = 1 << 16;
 /// Points that one digest yields.
 const POINTS_PER_DIGEST: u64 = 4;
@@ -24,10 +24,10 @@ const POINTS_PER_DIGEST: u64 = 4;
 ///
 /// Rows depend on the nodes alone, not on the current rows. An absent node gets no new replicas
 /// unless no other node is left. Replicas are on different nodes and spread over zones as evenly as
-/// the zones allow; frozen rows stay. It does *not* guarantee balance: with 128 virtual nodes loads
-/// differ from the average by about a tenth, with fewer by more. Nor does it guarantee minimal
-/// movement in a given case, or balanced primaries. It exists for users of ring-based systems who
-/// want to compare.
+/// the zones allow; frozen rows stay. The strategy does *not* guarantee balance: with 128 virtual
+/// nodes, loads differ from the average by about a tenth, and with fewer they differ by more. Nor
+/// does it guarantee minimal movement in a given case, or balanced primaries. It exists for users
+/// of ring-based systems who want to compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Ring {

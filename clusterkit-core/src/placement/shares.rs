@@ -24,9 +24,9 @@ pub enum ShareBound {
     OnePerPartition,
     /// The node is absent: the share is capped at the replicas it has.
     AsHeld,
-    /// The zone must hold a number of replicas of every partition, so its nodes hold more.
+    /// The zone must hold a minimum number of replicas of every partition, so its nodes hold more.
     ZoneLeast,
-    /// The zone may hold only a number of replicas of a partition, so its nodes hold less.
+    /// The zone may hold only a limited number of replicas of a partition, so its nodes hold less.
     ZoneMost,
     /// Other nodes cannot take their full share, so this node takes more.
     RestOfOthers,
@@ -46,7 +46,7 @@ pub struct NodeShare {
     pub pinned: u32,
     /// The floor of its plain share by weight: `replicas * weight / weights`.
     pub by_weight: u32,
-    /// The reason why its share differs from that.
+    /// The reason why the node's share differs from its plain share by weight.
     pub bound: ShareBound,
     /// The fewest partitions it should be primary of.
     pub primaries_floor: u32,
@@ -108,7 +108,8 @@ pub fn shares(input: &PlacementInput) -> Result<Shares, PlacementError> {
         let own = targets.zone_level[zone];
         let mine = own.0 * common.1;
         let all = common.0 * own.1;
-        // Compares the share, pinned replicas included, with the plain share, both as products.
+        // Compares the share, pinned replicas included, with the plain share. Both are fractions,
+        // so they are cross-multiplied.
         let risen = (weight * own.0).max(u128::from(fixed) * own.1);
         let share = risen.min((u128::from(fixed) + u128::from(cap)) * own.1);
         let actual = share * u128::from(weights);

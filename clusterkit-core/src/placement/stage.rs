@@ -1,7 +1,8 @@
 //! Staging: the rows to move to when only some of the moves may be made now.
 //!
 //! After any `k` of the moves to the target, exactly the other moves remain: the target can still
-//! be reached, and a shorter way from there would have been a shorter way from the start.
+//! be reached, and a shorter path from that point would also have given a shorter path from the
+//! start.
 
 use alloc::vec::Vec;
 

@@ -11,8 +11,8 @@
 //!
 //! Invariant (feasibility): without absent nodes, `share / partitions` is a fractional placement
 //! that satisfies every bound at once. The bounds are those of an integer flow network, so a
-//! placement within `floor..=ceil` of every share exists. With absent nodes there mostly is one;
-//! otherwise they are counted as present.
+//! placement within `floor..=ceil` of every share exists. With absent nodes, such a placement
+//! usually exists too; if it does not, the absent nodes are counted as present.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -25,14 +25,15 @@ pub(super) type Ratio = (u128, u128);
 /// The bounds a placement has to meet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Targets {
-    /// The least and the most replicas of a partition per zone.
+    /// The minimum and the maximum number of replicas of a partition per zone.
     pub(super) zone_least: Vec<u16>,
     pub(super) zone_most: Vec<u16>,
-    /// The cap behind `zone_most`, before it is limited by the nodes of the zone.
+    /// The cap from which `zone_most` is derived, before it is limited by the number of nodes in
+    /// the zone.
     pub(super) per_zone: u32,
     /// The cap that the strictest spread would need.
     pub(super) per_zone_least: u32,
-    /// The least and the most replicas per node.
+    /// The minimum and the maximum number of replicas per node.
     pub(super) floor: Vec<u32>,
     pub(super) ceil: Vec<u32>,
     /// The fraction of a share above its floor, scaled to 2^32. Larger fractions get the ceiling
@@ -142,7 +143,8 @@ impl Vessel {
         }
     }
 
-    /// Returns the levels at which it starts to fill and at which it is full.
+    /// Returns the vessel's turning points: the levels at which it starts to fill and at which it
+    /// is full.
     const fn turns(self) -> [Ratio; 2] {
         [
             (self.fixed, self.weight),
@@ -239,7 +241,7 @@ fn levels(vessels: &[Vec<Vessel>], bounds: &[(u128, u128)], total: u128) -> (Rat
     (level, own.collect())
 }
 
-/// Returns the content of one vessel at `level`, over the denominator of `level`.
+/// Returns the content of one vessel at `level`, as a numerator over the denominator of `level`.
 fn volume(vessel: Vessel, level: Ratio) -> u128 {
     let (above, below) = level;
     (vessel.weight * above)
@@ -247,7 +249,7 @@ fn volume(vessel: Vessel, level: Ratio) -> u128 {
         .min(vessel.cap * below)
 }
 
-/// Returns the content of all vessels at `level`, over the denominator of `level`.
+/// Returns the content of all vessels at `level`, as a numerator over the denominator of `level`.
 fn held_by(vessels: &[Vessel], level: Ratio) -> u128 {
     vessels.iter().map(|&one| volume(one, level)).sum()
 }
@@ -267,7 +269,8 @@ fn solve(vessels: &[Vessel], wanted: u128) -> Ratio {
     }
 }
 
-/// Returns the turns between which `held` reaches `wanted`: the last below, the first not below.
+/// Returns the two turning points between which `held` reaches `wanted`: the last one at which
+/// `held` is below `wanted`, and the first one at which it is not.
 fn bracket(
     mut turns: Vec<Ratio>,
     wanted: u128,
@@ -284,7 +287,8 @@ fn bracket(
     )
 }
 
-/// Returns the level in `(before, at]` at which `vessels` hold `wanted`; no vessel turns between.
+/// Returns the level in `(before, at]` at which `vessels` hold `wanted`. No vessel has a turning
+/// point between `before` and `at`.
 fn interpolate(vessels: &[Vessel], before: Ratio, at: Ratio, wanted: u128) -> Ratio {
     let mut weights = 0;
     let mut fixed = 0;

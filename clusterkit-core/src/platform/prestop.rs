@@ -1,10 +1,12 @@
 //! [`prestop`]: the next step of a node that its platform is about to stop.
 //!
-//! Without the [`DesiredSize`], a node cannot tell a restart from a scale-in. One stop at a time is taken for a restart, and moves no data. Stops that
-//! the cluster cannot afford together are taken for a scale-in, and the nodes leave. If they were restarted after all, the
-//! restart cancels the leave, or they join as new nodes.
+//! Without the [`DesiredSize`], a node cannot tell a restart from a scale-in. One stop at a time is
+//! treated as a restart, and moves no data. Stops that the cluster cannot afford together are
+//! treated as a scale-in, and the nodes leave. If the nodes are restarted after all, the restart
+//! cancels the leave, or they join as new nodes.
 //!
-//! Each node commits its request to stop before it decides. So of two nodes, at least one sees the request of the other.
+//! Each node commits its request to stop before it decides. So of two nodes, at least one sees the
+//! request of the other.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -24,7 +26,8 @@ use crate::time::UnixMillis;
 /// How long a request to stop is valid. A node renews it while it is asked to stop.
 pub const STOP_REQUEST_TTL: Duration = Duration::from_secs(30);
 
-/// A node that may be restarting leaves only if so many nodes stay. With fewer, Raft has a single voter.
+/// A node that may only be restarting leaves only if at least this many nodes stay. With fewer
+/// nodes, Raft has a single voter.
 const STAYING_MIN: usize = 3;
 
 /// The next step of a node that is about to be stopped.
@@ -33,7 +36,7 @@ const STAYING_MIN: usize = 3;
 pub enum Prestop {
     /// The node may stop now.
     Stop,
-    /// Declare its restart.
+    /// Declare the node's restart.
     Reserve {
         /// How long the declaration is valid.
         ttl_ms: u64,
@@ -52,7 +55,7 @@ pub enum Prestop {
 pub struct DesiredSize {
     /// The number of nodes.
     pub nodes: u32,
-    /// The members that it will not start again. Ephemeral ones need not be named.
+    /// The members that the platform will not start again. Ephemeral members need not be listed.
     pub surplus: Vec<NodeId>,
 }
 
@@ -62,7 +65,8 @@ pub struct DesiredSize {
 pub struct StopFacts<'a> {
     /// Whether the node leaves the cluster when it stops.
     pub is_ephemeral: bool,
-    /// Whether the platform may still start new nodes after it has asked all ephemeral ones to stop.
+    /// Whether the platform may still start new nodes after it has asked all ephemeral ones to
+    /// stop.
     pub expects_successor: bool,
     /// The size that the platform wants, if it is known.
     pub desired: Option<&'a DesiredSize>,
@@ -80,7 +84,8 @@ pub fn prestop(state: &ClusterState, me: RaftId, facts: StopFacts<'_>, now: Unix
     let surplus = Vec::from_iter(surplus.filter_map(|id| state.node_by_id(id.as_str())));
     let cluster = Others { state, me, now };
     let voters = facts.voters;
-    // The size is that of one workload. Another controller, such as Argo Rollouts, may run members that stay.
+    // The desired size applies to one workload only. Another controller, such as Argo Rollouts, may
+    // run members that stay.
     let is_surplus = |node: &Node| surplus.iter().any(|other| other.raft_id == node.raft_id);
     let is_last = cluster.staying().all(is_surplus);
     planted!(SizeZeroStops => let is_last = true);
@@ -100,7 +105,8 @@ pub fn prestop(state: &ClusterState, me: RaftId, facts: StopFacts<'_>, now: Unix
             .iter()
             .any(|voter| state.node(*voter).is_none())
     {
-        // That voter ends its process within seconds, and would take the quorum with it.
+        // A voter that has left ends its process within seconds. If this node stopped too, the
+        // quorum would be lost.
         return Prestop::Wait("a node that has left is still a voter".into());
     }
     let staying = cluster.staying().count();
@@ -136,7 +142,7 @@ pub fn prestop(state: &ClusterState, me: RaftId, facts: StopFacts<'_>, now: Unix
         return Prestop::Leave(vec![me]);
     }
     if let Some(leaver) = leaver {
-        // This node takes a part of that data, and its vote may be needed.
+        // This node receives a part of the leaving node's data, and its vote may be needed.
         return await_leave(state, leaver);
     }
     let answer = risks_of_stopping(state, &[me], voters, FullDisks::DoNotCount);
@@ -199,8 +205,8 @@ impl Others<'_> {
         self.all().filter(stays)
     }
 
-    /// Returns whether another node is leaving for its stop, or the cluster could not spare `me` beside the other stopped
-    /// nodes even with all replicas in sync.
+    /// Returns whether another node is leaving because it is being stopped, or whether the cluster
+    /// could not spare `me` in addition to the other stopped nodes, even with all replicas in sync.
     fn is_scaling_in(&self) -> bool {
         let state = self.state;
         if self
@@ -233,7 +239,8 @@ impl Others<'_> {
         lacks_peers || (!absent.is_empty() && state.exceeds_max_down(absent.len() + 1))
     }
 
-    /// Returns whether `risk` can end by waiting: for a node to return, for a replica to catch up, or for disk space.
+    /// Returns whether `risk` can end by waiting: for a node to return, for a replica to catch up,
+    /// or for disk space.
     fn may_end(&self, risk: &StopRisk, voters: &[RaftId]) -> bool {
         match risk {
             StopRisk::NoMajority { .. } => self
@@ -245,7 +252,9 @@ impl Others<'_> {
         }
     }
 
-    /// A halted replica waits for the next build, which may be that of `me`: the last node of a rollback must not wait for it.
+    /// Returns whether the partition `id` may gain an in-sync replica by waiting. A halted replica
+    /// does not count: it waits for the next build, which may be the next build of `me`, so the
+    /// last node of a rollback must not wait for it.
     fn may_gain_replica(&self, id: PartitionId) -> bool {
         let Some(partition) = self.state.partition(id) else {
             return false;

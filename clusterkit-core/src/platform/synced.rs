@@ -12,11 +12,13 @@ use crate::time::UnixMillis;
 
 /// Returns why the replicas of `me` are not in sync yet, or `None` if they are.
 ///
-/// A replica that cannot make progress does not count: its source may be a node that the platform starts only after this
-/// one is ready. Nor does a halted one on a node that returns, because a rollback must reach the last node to end the halt.
+/// A replica that cannot make progress does not count: its source may be a node that the platform
+/// starts only after this node is ready. Nor does a halted replica on a node that is not ephemeral,
+/// because a rollback must reach the last node to end the halt.
 #[must_use]
 pub fn unsynced(state: &ClusterState, me: RaftId, now: UnixMillis) -> Option<String> {
-    // The platform would go on to delete the disks of the nodes that can read the data.
+    // An ephemeral node with halted replicas must not count as in sync: the platform would go on to
+    // delete the disks of the nodes that can read the data.
     let is_ephemeral = !state.departure_of(me)?.may_return();
     if let Some(reason) = halted(state, me, |_| true) {
         return Some(reason);
@@ -49,8 +51,8 @@ pub fn unsynced(state: &ClusterState, me: RaftId, now: UnixMillis) -> Option<Str
         .then(|| String::from("the cluster has not planned the replicas of this node yet"))
 }
 
-/// Returns why `me` must stop its rollout although it has been in sync: it cannot read what an older node has written. In a
-/// sound rollout, only the older nodes halt.
+/// Returns why `me` must stop its rollout although it has been in sync: it cannot read what an
+/// older node has written. In a sound rollout, only the older nodes halt.
 #[must_use]
 pub fn outdated(state: &ClusterState, me: RaftId) -> Option<String> {
     // A replica that is being aligned counts as halted too, but raises no alarm.
@@ -64,7 +66,7 @@ pub fn outdated(state: &ClusterState, me: RaftId) -> Option<String> {
     })
 }
 
-/// Describes the halted replicas of `me` for which `is_counted` holds, if it is ephemeral.
+/// Describes the halted replicas of `me` for which `is_counted` holds, if `me` is ephemeral.
 fn halted(
     state: &ClusterState,
     me: RaftId,

@@ -13,7 +13,8 @@ use crate::time::UnixMillis;
 pub enum Principal {
     /// A member of the cluster.
     Member(RaftId),
-    /// A member that this node's Raft log does not contain yet. It may only replicate the log and request votes.
+    /// A member that this node's Raft log does not contain yet. It may only replicate the log and
+    /// request votes.
     Newer(RaftId),
     /// A removed member. Raft may still need its vote, and it may query its own membership status.
     Former(RaftId),
@@ -58,11 +59,13 @@ pub struct Trust<'a> {
     pub token: Option<TokenId>,
     /// The operator token for the node's machine. Only this node knows it.
     pub operator: Option<TokenId>,
-    /// Whether the node has a certificate. Until it does, it trusts every member whose chain is signed by its token.
+    /// Whether the node has a certificate. Until it does, it trusts every member whose chain is
+    /// signed by its token.
     pub is_certified: bool,
     /// The CAs that the node knew when it last ran.
     pub authorities: &'a [KeyId],
-    /// The members that the node knew when it last ran, with their keys. Its Raft log has the same once it is open.
+    /// The members that the node knew when it last ran, with their keys. Its Raft log has the same
+    /// members once it is open.
     pub members: &'a [(RaftId, KeyId)],
 }
 
@@ -94,8 +97,9 @@ impl Trust<'_> {
         if since > self.state.applied() {
             planted!(RefuseNewerMember => return Err(AuthError::Unknown));
             return match proof.issuer {
-                // A cached member is accepted even if the CA was rotated while this node was offline. This ends when
-                // the node applies the member's join: from then on the state tells whether the member was removed.
+                // A cached member is accepted even if the CA was rotated while this node was
+                // offline. This ends when the node applies the member's join: from then on the
+                // state tells whether the member was removed.
                 _ if member.0 > self.state.applied().0
                     && self.members.contains(&(member, proof.key)) =>
                 {

@@ -1,13 +1,15 @@
 //! Authentication of connections, and the replicated CAs and tokens behind it.
 //!
-//! The transport verifies signatures and that the peer holds its private key: the result is a [`Proof`].
-//! [`Trust::authenticate`] then maps the key to a [`Principal`], using the replicated state. It reads no clock and
-//! does no cryptography, so production and the simulator run the same function.
+//! The transport verifies signatures and that the peer holds its private key: the result is a
+//! [`Proof`]. [`Trust::authenticate`] then maps the key to a [`Principal`], using the replicated
+//! state. It reads no clock and does no cryptography, so production and the simulator run the same
+//! function.
 //!
-//! Each member's key is pinned in its record. A node that has applied the Raft log up to the index named in a
-//! certificate trusts the record, not the certificate. So removing a member revokes its key at once, and an expired
-//! certificate locks no member out. A node that lags behind falls back to the cluster's CA: otherwise it could not
-//! accept entries from a leader that joined in the meantime.
+//! Each member's key is pinned in its record. A node that has applied the Raft log up to the index
+//! named in a certificate trusts the record, not the certificate. So removing a member revokes its
+//! key at once, and an expired certificate locks no member out. A node that lags behind falls back
+//! to the cluster's CA: otherwise it could not accept entries from a leader that joined in the
+//! meantime.
 
 mod authenticate;
 
@@ -32,8 +34,8 @@ pub enum Proof {
 }
 
 impl Proof {
-    /// Returns whether the connection may carry a request on behalf of `member`. [`Trust::authenticate`] must already have
-    /// accepted the proof.
+    /// Returns whether the connection may carry a request on behalf of `member`.
+    /// [`Trust::authenticate`] must already have accepted the proof.
     #[must_use]
     pub fn speaks_for(&self, member: RaftId, state: &ClusterState) -> bool {
         let Self::Key(proof) = self else {
@@ -58,11 +60,13 @@ pub struct KeyProof {
     pub key: KeyId,
     /// The member that holds the key, according to the certificate.
     pub claim: Option<Claim>,
-    /// The issuer of the certificate. `None` if no trusted key signed it, or if it is outside its validity period.
+    /// The issuer of the certificate. `None` if no trusted key signed it, or if it is outside its
+    /// validity period.
     pub issuer: Option<Issuer>,
 }
 
-/// The identity that a certificate asserts: the member has had this key since the Raft log index `since`.
+/// The identity that a certificate asserts: the member has had this key since the Raft log index
+/// `since`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "networks build it")]
 pub struct Claim {

@@ -1,10 +1,12 @@
 //! Finds a node that is much slower than its peers.
 //!
-//! A node whose writes keep being delayed reports that to the leader. The leader then probes a group of three nodes: the
-//! main suspect and two ordinary ones. In each round, the three ping each other, and time their own timers and fsyncs.
-//! The reports only choose the group, so a slow node cannot blame others, and a cluster without delays sends nothing.
+//! A node whose writes keep being delayed reports that to the leader. The leader then probes a
+//! group of three nodes: the main suspect and two ordinary ones. In each round, the three ping each
+//! other, and measure the delays of their own timers and fsyncs. The reports only select the group,
+//! so a slow node cannot shift the blame to others, and a cluster without delays sends nothing.
 //!
-//! `rule` compares the samples, and `outliers` decides over several rounds. `state/primaries/slow_nodes.rs` bypasses the node.
+//! `rule` compares the samples, and `outliers` decides over several rounds.
+//! `state/primaries/slow_nodes.rs` bypasses the node.
 
 mod outliers;
 mod rule;
@@ -22,7 +24,7 @@ use crate::id::RaftId;
 pub use crate::model::slow_node::{ROUND, Resource, SlowNode};
 pub use outliers::OutlierDetector;
 
-/// A shorter delay is never slow, however fast the peers are.
+/// A delay shorter than this never counts as slow, however fast the peers are.
 pub const DELAY_MIN: Duration = Duration::from_millis(20);
 
 /// The nodes that a round compares, sorted.
@@ -36,7 +38,8 @@ pub type GroupSamples = BTreeMap<RaftId, Sample>;
 #[serde(default)]
 #[non_exhaustive]
 pub struct Sample {
-    /// For each peer that has responded, how much longer each ping took than its distance explains.
+    /// For each peer that has responded, how much longer each ping took than the network distance
+    /// to that peer explains.
     pub pings: BTreeMap<RaftId, Vec<Duration>>,
     /// How late each timer was, on the thread that responds to pings.
     pub stalls: Vec<Duration>,

@@ -1,4 +1,5 @@
-//! [`OutlierDetector`]: the leader's choice of a group, and its verdict over several rounds. `rule` compares the nodes.
+//! [`OutlierDetector`]: the leader's choice of a probe group, and its verdict over several rounds.
+//! `rule` compares the nodes.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -19,19 +20,21 @@ use crate::time::{Instant, UnixMillis};
 /// How many rounds a verdict considers.
 const ROUNDS_KEPT: usize = 6;
 
-/// For how long a report counts.
+/// How long a report of a delay stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(2);
 
-/// After so many rounds in a row without a symptom, the delays have another cause, such as load. Rounds then have pauses.
+/// After this many consecutive rounds without a symptom, the delays have another cause, such as
+/// load. The leader then pauses between rounds.
 const FRUITLESS_MAX: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// What one leader knows about slow nodes.
 #[derive(Debug, Default)]
 pub struct OutlierDetector {
-    /// The last delay that one node has reported about another, or about itself, and when that expires.
+    /// The last delay that one node has reported about another, or about itself, and when that
+    /// expires.
     reports: BTreeMap<(RaftId, RaftId), (Duration, Instant)>,
-    /// The group of `rounds`.
+    /// The group that `rounds` were measured on.
     group: Option<ProbeGroup>,
     rounds: Vec<GroupSamples>,
     /// The number of rounds since the last symptom.
@@ -47,7 +50,8 @@ impl OutlierDetector {
             .insert((by, accused), (delay, now + REPORT_TTL));
     }
 
-    /// Returns the group for the next round. `None` if there is no reason for one, or if too few nodes are live.
+    /// Returns the group for the next round. `None` if there is no reason for one, or if too few
+    /// nodes are live.
     pub fn next_group(&mut self, state: &ClusterState, now: Instant) -> Option<ProbeGroup> {
         self.reports.retain(|_, (_, expiry)| now < *expiry);
         let group = self
@@ -62,7 +66,8 @@ impl OutlierDetector {
 
     fn choose_group(&self, state: &ClusterState) -> Option<ProbeGroup> {
         let slow = state.live_slow_node().map(|slow| slow.node);
-        // A suspect that loses packets may be marked down for a moment, so its group lasts while it shows symptoms.
+        // A suspect that loses packets may be marked down for a moment, so its group is kept for as
+        // long as it shows symptoms.
         if slow.is_none() && self.fruitless <= 1 && self.suspect().is_some() {
             return self.group;
         }
@@ -112,7 +117,8 @@ impl OutlierDetector {
         })
     }
 
-    /// Handles the samples of the last group, or an empty round if there was none. Returns the command to propose.
+    /// Handles the samples of the last group, or an empty round if there was no group. Returns the
+    /// command to propose.
     pub fn handle_round(
         &mut self,
         state: &ClusterState,
@@ -167,7 +173,7 @@ impl OutlierDetector {
             // A cluster that stays too small for a comparison has no slow node.
             None => state.awaited_nodes().next().is_some(),
         };
-        // One odd round must not restart a wait of minutes.
+        // A single round with a symptom must not restart a wait that can last minutes.
         if has_symptom && self.symptoms(node) > 1 {
             self.quiet = Duration::ZERO;
         } else if !has_symptom && !is_unknown && !state.awaits_slow_node() {

@@ -1,7 +1,8 @@
 //! The rule that compares one node of a group, the suspect, with the other two, its witnesses.
 //!
-//! Every limit rises with what the witnesses measure themselves, so a cluster that is slow everywhere has no slow node.
-//! Both witnesses must see a slow network, so one bad link has none either.
+//! Every threshold rises with what the witnesses measure for themselves, so a cluster that is slow
+//! everywhere has no slow node. Both witnesses must see a slow network, so one bad link does not
+//! make a node slow either.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -10,26 +11,31 @@ use super::{DELAY_MIN, GroupSamples, ProbeGroup, ROUND, Resource, Sample};
 use crate::id::RaftId;
 use crate::planted;
 
-/// A slow node takes this many times as long as its witnesses, and [`DELAY_MIN`] on top.
+/// A slow node takes at least this many times as long as its witnesses, plus [`DELAY_MIN`].
 const FACTOR: u32 = 3;
 
-/// So many rounds must show a symptom. A single pause shows in two at most.
+/// The minimum number of rounds that must show a symptom. A single pause shows in at most two
+/// rounds.
 const ROUNDS_MIN: usize = 4;
 
-/// The same for packet loss, which must also be significant. Such a node needs seconds to hand over its roles.
+/// The minimum number of rounds for packet loss, which must also be statistically significant. A
+/// node that loses packets needs seconds to hand over its roles.
 const LOSS_ROUNDS_MIN: usize = 3;
 
-/// TCP repeats a lost packet after 200 ms or more.
+/// TCP retransmits a lost packet after 200 ms or more.
 const RETRANSMISSION_MIN: Duration = Duration::from_millis(100);
 
-/// Losses are rare events: it takes so many, and so many more for each one between the witnesses, to rule out chance.
+/// Losses are rare events. Ruling out chance takes `LOSSES_MIN` losses, plus `LOSSES_FACTOR` more
+/// for each loss between the witnesses.
 const LOSSES_MIN: usize = 10;
 const LOSSES_FACTOR: usize = 5;
 
-/// A node is busy with so many bytes in a round, if that is half as much again as each witness has.
+/// A node is busy if it transfers at least this many bytes in a round, and at least 1.5 times as
+/// many as each witness.
 const BUSY_BYTES: u64 = 256 << 10;
 
-/// A busy node may be delayed this many times as long. Its load would make its successor slow too.
+/// The minimum delay that counts as slow is multiplied by this factor for a busy node. Its load
+/// would make its successor slow too.
 const BUSY_FACTOR: u32 = 5;
 
 /// Returns the resource that has made `suspect` slow in `rounds`, up to the last one.
@@ -78,14 +84,15 @@ pub(super) fn symptom(
 struct Comparison<'a> {
     round: &'a GroupSamples,
     suspect: RaftId,
-    /// Both have a sample. That of the suspect may have come too late.
+    /// The two other nodes of the group. Both have a sample in `round`; the suspect's sample may
+    /// have come too late.
     witnesses: [RaftId; 2],
     delay_min: Duration,
 }
 
 /// The pings that look as if a packet was lost.
 struct Losses {
-    /// From each witness to the suspect.
+    /// The number of such pings from each witness to the suspect.
     seen: [usize; 2],
     among_witnesses: usize,
 }
@@ -112,7 +119,7 @@ impl<'a> Comparison<'a> {
 
     fn symptom(&self) -> Option<Resource> {
         let losses = self.losses();
-        // First, because a lack of CPU delays fsyncs and pings too.
+        // The CPU is checked first, because a lack of CPU delays fsyncs and pings too.
         if self.lacks_cpu() {
             Some(Resource::Cpu)
         } else if self.has_slow_disk() == Some(true) {
@@ -198,7 +205,8 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// Returns the value above so many `quarters` of `values`. Of two candidates, it returns the lower one.
+/// Returns the quartile number `quarters` of `values`: 2 is the median. If the quartile falls
+/// between two values, returns the lower one.
 fn quartile(values: &[Duration], quarters: usize) -> Option<Duration> {
     let index = values.len().checked_sub(1)? * quarters / 4;
     Some(*values.to_vec().select_nth_unstable(index).1)

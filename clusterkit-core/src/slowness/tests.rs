@@ -1,4 +1,4 @@
-//! The rule on made-up samples. Node 3 has the fault.
+//! Tests of the rule on synthetic samples. Node 3 has the fault.
 
 use alloc::vec;
 
@@ -11,7 +11,7 @@ const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// Returns a round of fast nodes, after `change` has seen the sample of each one.
+/// Returns a round of fast nodes, after `change` was applied to the sample of each node.
 fn round(change: impl Fn(u64, &mut Sample)) -> GroupSamples {
     let sample = |node: RaftId| {
         let peers = GROUP.into_iter().filter(|peer| *peer != node);
@@ -27,7 +27,7 @@ fn round(change: impl Fn(u64, &mut Sample)) -> GroupSamples {
     GROUP.map(sample).into()
 }
 
-/// Returns a round in which so many pings take 200 ms on each link that `is_bad`.
+/// Returns a round in which `count` pings take 200 ms on each link for which `is_bad` holds.
 fn links(count: usize, is_bad: impl Fn([u64; 2]) -> bool) -> GroupSamples {
     round(|node, sample| {
         for (_, pings) in sample

@@ -26,7 +26,8 @@ use crate::time::UnixMillis;
 impl ClusterState {
     /// Applies the command at the Raft log index `at`.
     ///
-    /// Deterministic and total: the result and the new state depend only on the old state and the arguments.
+    /// Deterministic and total: the result and the new state depend only on the old state and the
+    /// arguments.
     ///
     /// # Errors
     /// [`Rejected`] when the command cannot be applied; then only [`Self::applied`] changes.
@@ -34,7 +35,8 @@ impl ClusterState {
         self.apply_with(at, command, true)
     }
 
-    /// [`Self::apply`]. Without `returns_events`, [`Applied::events`] is empty: those of a plan can take megabytes.
+    /// Applies the command like [`Self::apply`]. If `returns_events` is false, [`Applied::events`]
+    /// is empty: the events of a plan can take megabytes.
     pub(crate) fn apply_with(
         &mut self,
         at: LogIndex,
@@ -62,7 +64,8 @@ impl ClusterState {
         );
         let may_rest = applied.is_ok() && !writes_data && self.plan.is_none();
         if may_rest && self.partitions.unsettled().next().is_none() {
-            // A cluster at rest keeps one copy of its records.
+            // In a cluster at rest, the home placement shares the partition records, so only one
+            // copy of them is kept.
             self.home.share_with(&self.partitions);
         }
         applied
@@ -457,10 +460,12 @@ impl ClusterState {
     }
 }
 
-/// Returns the only partitions that `command` affects. `None` if it may change others, a node or a setting.
+/// Returns the only partitions that `command` affects. `None` if it may change others, a node or a
+/// setting.
 fn affected(command: &Command) -> Option<Vec<PartitionId>> {
     Some(match command {
-        // The end of a restore makes the replicas of a slow node spare.
+        // A restore needs all replicas. Its end allows the replicas of a slow node to be bypassed,
+        // which may affect any partition.
         Command::DeleteData { key, .. } if key == RESTORE_KEY => return None,
         Command::SetData { .. } | Command::DeleteData { .. } => Vec::new(),
         Command::StartMoves { moves, .. } => moves.iter().map(|start| start.partition).collect(),
@@ -472,8 +477,8 @@ fn affected(command: &Command) -> Option<Vec<PartitionId>> {
     })
 }
 
-/// Returns the wall-clock time of `command`. Returns zero for commands that cause no events and therefore
-/// have no time.
+/// Returns the wall-clock time of `command`. Returns zero for commands that cause no events and
+/// therefore have no time.
 fn command_time(command: &Command) -> UnixMillis {
     match command {
         Command::Bootstrap { at, .. }

@@ -1,7 +1,8 @@
 //! [`Change`]: the effects of one command while it is applied.
 //!
-//! A command is checked first and then applied; the second part cannot fail. [`Change`] collects the events
-//! and records whether the published topology has changed, so that the epoch rises by one or not at all.
+//! A command is checked first and then applied; the second part cannot fail. [`Change`] collects
+//! the events and records whether the published topology has changed, so that the epoch rises by
+//! one or not at all.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -33,13 +34,15 @@ pub(super) struct Change {
     pub(super) health_may_differ: bool,
     pub(super) node: Option<RaftId>,
     pub(super) refused: Vec<(PartitionId, StageId)>,
-    /// For partitions that it reports as lost, the replicas whose logs may disprove that.
+    /// For each partition that the command reports as lost, the replicas whose logs may disprove
+    /// the loss.
     pub(super) witnesses: BTreeMap<PartitionId, Vec<RaftId>>,
     /// All events except the one for `changes`.
     kinds: Vec<EventKind>,
     /// The partition changes, which become one event.
     changes: Vec<PartitionChanged>,
-    /// The position of that event in `kinds`: after all events that preceded the last change.
+    /// The position in `kinds` of the event for `changes`: after all events that preceded the last
+    /// change.
     changes_at: usize,
 }
 
@@ -75,7 +78,8 @@ impl Change {
         self.kinds.push(kind);
     }
 
-    /// Emits an event about an operator's change, unless the feature level is too low for these events.
+    /// Emits an event about an operator's change, unless the feature level is too low for these
+    /// events.
     pub(super) fn tell(&mut self, state: &ClusterState, kind: EventKind) {
         if state.feature_level >= OPERATOR_EVENTS {
             self.emit(kind);
@@ -121,7 +125,8 @@ impl Change {
         self.changes_at = self.kinds.len();
     }
 
-    /// Updates epoch, health, events and applied index in `state`, and returns the result of the command.
+    /// Updates epoch, health, events and applied index in `state`, and returns the result of the
+    /// command.
     pub(super) fn finish(mut self, state: &mut ClusterState, returns_events: bool) -> Applied {
         if !self.changes.is_empty() {
             debug_assert!(

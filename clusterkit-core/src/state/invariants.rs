@@ -43,9 +43,9 @@ impl ClusterState {
         self.check_books()
     }
 
-    /// Checks the parts of the state that differ from `before`: every changed record, and every partition that
-    /// names a changed node. If `before` has no broken invariant, this finds the same errors as
-    /// [`Self::check_invariants`] and is faster.
+    /// Checks the parts of the state that differ from `before`: every changed record, and every
+    /// partition that names a changed node. If `before` has no broken invariant, this finds the
+    /// same errors as [`Self::check_invariants`] and is faster.
     ///
     /// # Errors
     /// As [`Self::check_invariants`].
@@ -64,7 +64,8 @@ impl ClusterState {
                 self.check_partition(id, partition)?;
             }
         }
-        // A plan only loses rows.
+        // The same plan can only lose target rows, so they need a check only if the plan or a node
+        // has changed.
         if !touched.is_empty() || self.plan_id() != before.plan_id() {
             self.check_targets()?;
         }
@@ -330,7 +331,7 @@ mod tests {
         let breaks: [fn(&mut ClusterState); 6] = [
             |state| state.partitions[2].epoch = Epoch(99),
             |state| state.partitions[3].primary = Some(RaftId(77)),
-            // Only a node changes that the partitions name.
+            // These changes touch only a node that the partitions name.
             |state| {
                 let node = state.nodes.get_mut(&RaftId::BOOTSTRAP).unwrap();
                 Arc::make_mut(node).status = NodeStatus::Down;

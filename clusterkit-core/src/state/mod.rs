@@ -1,8 +1,8 @@
 //! [`ClusterState`]: the replicated state of a cluster, and its queries.
 //!
-//! [`ClusterState::apply`] (in `apply.rs`) is deterministic and total: the same commands in the same order
-//! give the same state, events and results on every node. A rejected command changes nothing. This module
-//! computes no placements; plans arrive as commands.
+//! [`ClusterState::apply`] (in `apply.rs`) is deterministic and total: the same commands in the
+//! same order give the same state, events and results on every node. A rejected command changes
+//! nothing. This module computes no placements; plans arrive as commands.
 
 mod apply;
 mod change;
@@ -56,7 +56,7 @@ pub use records::{
 };
 pub use replicas::alarms::Loss;
 
-/// The key of custom data that exists while a restore is unfinished.
+/// The key of the custom data entry that exists while a restore is unfinished.
 pub const RESTORE_KEY: &str = "clusterkit:restore";
 
 /// Number of former members whose records are kept, so that old events can be resolved.
@@ -79,15 +79,16 @@ pub struct ClusterState {
     plan_basis: u64,
     /// The time written into the last plan.
     planned_at: UnixMillis,
-    /// The members of each partition, the primary first, when a plan last ended while all nodes were up. A
-    /// node that returns gets this placement back. Empty before the first placement.
+    /// The members of each partition, the primary first, as they were when a plan last completed
+    /// while all nodes were up. A node that returns gets this placement back. Empty before the
+    /// first placement.
     home: Home,
     /// Whether a new plan may distribute primaries better.
     primaries_outdated: bool,
     /// The last command that changed which nodes may become primary without changing the topology.
     eligibility_changed_at: LogIndex,
     data: Data,
-    /// The newest events. Invariant: without gaps, up to `last_event`.
+    /// The newest events. Invariant: their sequence numbers have no gaps, and end at `last_event`.
     events: SharedQueue<Event>,
     /// The newest event whose partition changes were dropped, 0 if there is none.
     condensed: EventSeq,
@@ -115,8 +116,8 @@ pub struct ClusterState {
     outages: BTreeMap<RaftId, Outages>,
     /// Invariant: has members only.
     intents: BTreeMap<RaftId, DeclaredIntent>,
-    /// Nodes whose current process has announced its stop; `true` after its goodbye. Invariant: has members
-    /// only.
+    /// Nodes whose current process has announced its stop; `true` after its goodbye. Invariant: has
+    /// members only.
     stops: BTreeMap<RaftId, bool>,
     /// The last term whose leader is recorded in the Raft log.
     #[serde(default)]
@@ -128,7 +129,8 @@ pub struct ClusterState {
     security: Arc<Security>,
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     enforces_min_in_sync: bool,
-    /// Invariant: has only partitions that are below `min_in_sync`, each with some of its members.
+    /// The eligible replicas of each partition. Invariant: has only partitions that are below
+    /// `min_in_sync`, each with some of its members.
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     eligible: SharedMap<PartitionId, Arc<[RaftId]>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -137,19 +139,22 @@ pub struct ClusterState {
     load: Arc<LoadState>,
     #[serde(default, skip_serializing_if = "Alarms::is_unused")]
     alarms: Arc<Alarms>,
-    /// The terms, and the last entry that has shortened the lease. `None` below feature level 9.
+    /// The lease terms, and the index of the last log entry that shortened the lease. `None` below
+    /// feature level 9.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     lease_terms: Option<(LeaseTerms, LogIndex)>,
     #[serde(default, skip_serializing_if = "Timeline::is_empty")]
     timeline: Arc<Timeline>,
     #[serde(default, skip_serializing_if = "Application::is_unused")]
     application: Arc<Application>,
-    /// What applies unless a node says otherwise: see `awaited`. False in a cluster that began below feature level 10.
+    /// Whether a primary may give up replicas that are down, unless a node's setting says
+    /// otherwise: see `awaited`. False in a cluster that began below feature level 10.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     gives_up_replicas: bool,
     #[serde(default, skip_serializing_if = "WritePolicy::is_empty")]
     policy: WritePolicy,
-    /// Invariant: has members only, and all but the last one are fast again.
+    /// The nodes that are or were slow. Invariant: has members only, and only the last one may
+    /// still be slow.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     slow_nodes: Vec<SlowNode>,
     /// When `ack` last changed from `quorum` to another value. `None` below feature level 12.
@@ -182,8 +187,8 @@ impl ClusterState {
         &self.config
     }
 
-    /// Returns the feature level of the cluster: the lowest level of all members, including those that are
-    /// down. A command that needs a higher level must not be appended to the Raft log.
+    /// Returns the feature level of the cluster: the lowest level of all members, including those
+    /// that are down. A command that needs a higher level must not be appended to the Raft log.
     ///
     /// The level never falls: a node with a lower level is rejected when it joins or starts
     /// ([`crate::command::Rejected::OlderFeatureLevel`]).
@@ -192,13 +197,14 @@ impl ClusterState {
         self.feature_level
     }
 
-    /// Returns the length of leases, unless the cluster has not recorded it.
+    /// Returns the lease terms, or `None` if the cluster has not recorded them.
     #[must_use]
     pub fn lease_terms(&self) -> Option<LeaseTerms> {
         self.lease_terms.map(|(terms, _)| terms)
     }
 
-    /// Returns the log index before which a process may request a longer lease than the current one.
+    /// Returns the log index at which the lease was last shortened. A process that has not applied
+    /// this index may still request a longer lease than the current one.
     pub(crate) fn lease_shortened_at(&self) -> LogIndex {
         self.lease_terms.unwrap_or_default().1
     }
@@ -251,8 +257,8 @@ impl ClusterState {
         known.map_or_else(|| format!("#{raft_id}"), |node| node.id.to_string())
     }
 
-    /// Returns the ids of nodes that left recently, except ids that a member uses again. Nodes that were
-    /// removed before they became active are not included, because they may join again.
+    /// Returns the ids of nodes that left recently, except ids that a member uses again. Nodes that
+    /// were removed before they became active are not included, because they may join again.
     #[must_use]
     pub fn departed(&self) -> BTreeSet<&NodeId> {
         let left = self.departed.iter();
@@ -262,8 +268,9 @@ impl ClusterState {
             .collect_tree()
     }
 
-    /// Returns the former members that have failed since a member last left on purpose, and have not joined again. The
-    /// leader has forgotten them, or a recovery has continued without them.
+    /// Returns the former members that have failed since the last deliberate departure of a member,
+    /// and have not joined again. Either the leader has forgotten them, or a recovery has continued
+    /// without them.
     pub(crate) fn last_failed(&self) -> Vec<&Arc<Node>> {
         let gone = self.departed.iter().rev().filter(|node| {
             node.status == NodeStatus::Left && self.node_by_id(node.id.as_str()).is_none()
@@ -276,8 +283,8 @@ impl ClusterState {
         failed
     }
 
-    /// Tells whether the leader removed `raft_id` because it failed before it became active. Such a node had
-    /// no data, so its process may join again.
+    /// Tells whether the leader removed `raft_id` because it failed before it became active. Such a
+    /// node had no data, so its process may join again.
     #[must_use]
     pub fn failed_while_joining(&self, raft_id: RaftId) -> bool {
         self.node(raft_id).is_none()
@@ -286,8 +293,8 @@ impl ClusterState {
                 .is_some_and(|node| node.status == NodeStatus::Joining)
     }
 
-    /// Tells whether the node of the former member `raft_id` has rejoined as a new member on another disk.
-    /// Returns `false` if an operator has removed it since.
+    /// Tells whether the node of the former member `raft_id` has rejoined as a new member on
+    /// another disk. Returns `false` if an operator has removed it since.
     #[must_use]
     pub fn was_replaced(&self, raft_id: RaftId) -> bool {
         let mut last = raft_id;
@@ -307,8 +314,8 @@ impl ClusterState {
         last != raft_id
     }
 
-    /// Tells whether the data directory of the former member `raft_id` may join as a new node. That of a member which an
-    /// operator has removed may not.
+    /// Tells whether the data directory of the former member `raft_id` may join as a new node. The
+    /// directory of a member that an operator has removed may not join again.
     #[must_use]
     pub fn may_join_again(&self, raft_id: RaftId) -> bool {
         let has_left = self.node(raft_id).is_none()
@@ -318,7 +325,8 @@ impl ClusterState {
         has_left || self.failed_while_joining(raft_id) || self.was_replaced(raft_id)
     }
 
-    /// Tells whether `node` has joined under a name of its own, and not in place of a member that has lost its disk.
+    /// Tells whether `node` joined under a new name, and not as the replacement for a member that
+    /// lost its disk.
     pub(crate) fn has_new_name(&self, node: &Node) -> bool {
         !self
             .departed
@@ -326,7 +334,8 @@ impl ClusterState {
             .any(|former| former.id == node.id && former.status_since == node.joined_at)
     }
 
-    /// Returns whether `node` is a member whose process is meant to run. Otherwise it counts as stopped already.
+    /// Returns whether `node` is a member whose process is meant to run. Otherwise it counts as
+    /// stopped already.
     pub(crate) fn should_run(&self, node: RaftId) -> bool {
         self.departure_of(node)
             .is_some_and(|departure| departure.should_run())
@@ -386,15 +395,16 @@ impl ClusterState {
         self.plan.as_ref()?.targets().get(&partition)
     }
 
-    /// Tells whether a new plan may distribute primaries better than the last one. This is the case after a
-    /// failover, after a preferred primary could not be promoted, and after a node returned or caught up.
+    /// Tells whether a new plan may distribute primaries better than the last one. This is the case
+    /// after a failover, after a preferred primary could not be promoted, and after a node returned
+    /// or caught up.
     #[must_use]
     pub const fn primaries_outdated(&self) -> bool {
         self.primaries_outdated
     }
 
-    /// Returns the log index at which a health report, an intent or a stop last changed which nodes may become
-    /// primary. A plan that was computed before this index is rejected.
+    /// Returns the log index at which a health report, an intent or a stop last changed which nodes
+    /// may become primary. A plan that was computed before this index is rejected.
     #[must_use]
     pub const fn eligibility_changed_at(&self) -> LogIndex {
         self.eligibility_changed_at
@@ -406,8 +416,8 @@ impl ClusterState {
         self.plan_basis
     }
 
-    /// Returns the placement that a returning node should get back, the primary of each row first. Empty
-    /// before the first placement. See [`crate::placement::PlacementInput::home`].
+    /// Returns the placement that a returning node should get back, the primary of each row first.
+    /// Empty before the first placement. See [`crate::placement::PlacementInput::home`].
     pub fn home(&self) -> impl ExactSizeIterator<Item = impl Iterator<Item = RaftId>> {
         self.home.rows()
     }
@@ -446,13 +456,14 @@ impl ClusterState {
         self.last_event
     }
 
-    /// Returns the kept events, oldest first.
+    /// Returns the retained events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = &Event> {
         (0..self.events.len()).filter_map(|at| self.events.get(at).map(|event| &**event))
     }
 
-    /// Returns the kept events after `cursor`, oldest first, and whether events after `cursor` are missing.
-    /// Old events may have no partition changes any more: see [`Self::dropped_after`].
+    /// Returns the retained events after `cursor`, oldest first, and whether events after `cursor`
+    /// are missing. The partition changes of old events may have been dropped: see
+    /// [`Self::dropped_after`].
     #[must_use]
     pub fn events_after(&self, cursor: EventSeq) -> (Vec<Arc<Event>>, bool) {
         let oldest = self
@@ -480,14 +491,16 @@ impl ClusterState {
             text.push(u8::from(self.is_nearly_full(node.raft_id)));
         }
         for pause in &self.pauses {
-            // Pausing or resuming work does not raise the epoch, but it must make earlier plans outdated.
+            // Pausing or resuming work does not raise the epoch, but it must make earlier plans
+            // outdated.
             text.extend(pause.work.as_str().as_bytes());
             text.push(0);
         }
         xxhash_rust::xxh3::xxh3_64(&text)
     }
 
-    /// Tells whether `node` is a member, a joining node or an unreleased former member of any partition.
+    /// Tells whether `node` is a member, a joining node or an unreleased former member of any
+    /// partition.
     #[must_use]
     pub fn holds_anything(&self, node: RaftId) -> bool {
         self.partitions
@@ -503,8 +516,9 @@ impl ClusterState {
         moving.count()
     }
 
-    /// Builds the published topology, as seen by the member `this`. Before the cluster is bootstrapped, the
-    /// topology has no nodes and one partition without a primary. With a custom hash, see [`Topology::can_locate`].
+    /// Builds the published topology, as seen by the member `this`. Before the cluster is
+    /// bootstrapped, the topology has no nodes and one partition without a primary. With a custom
+    /// hash, see [`Topology::can_locate`].
     ///
     /// # Panics
     /// Never on a state that [`Self::check_invariants`] accepts.
@@ -532,11 +546,11 @@ impl ClusterState {
             .seen_by(this)
     }
 
-    /// Returns the same as [`Self::topology`], but reuses `topology`, which was built from the state `before`.
-    /// This is faster because most commands change few partitions.
+    /// Returns the same as [`Self::topology`], but reuses `topology`, which was built from the
+    /// state `before`. This is faster because most commands change few partitions.
     ///
     /// # Panics
-    /// As [`Self::topology`].
+    /// The same as for [`Self::topology`].
     #[must_use]
     pub fn topology_after(&self, before: &Self, topology: &Topology, this: RaftId) -> Topology {
         let identity = |state: &Self| (state.cluster, state.generation, state.partitions.len());
@@ -551,7 +565,8 @@ impl ClusterState {
         next.map_or_else(|| self.topology(this), |next| next.seen_by(this))
     }
 
-    /// Returns whether `down` nodes are a larger share of all nodes than `max_down_permille`.
+    /// Returns whether a count of `down` nodes, as a share of all nodes, exceeds
+    /// `max_down_permille`.
     pub(crate) fn exceeds_max_down(&self, down: usize) -> bool {
         let limit = self.config.max_down_permille as usize * self.nodes().len();
         planted!(MaxDownOffByOne => let limit = limit + 1_000);
@@ -559,8 +574,8 @@ impl ClusterState {
         down * 1_000 > limit
     }
 
-    /// Returns the live in-sync member of `partition` that is best suited as primary. Ignores the nodes
-    /// `without`.
+    /// Returns the live in-sync member of `partition` that is best suited as primary. Ignores the
+    /// nodes `without`.
     fn successor(
         &self,
         partition: &Partition,

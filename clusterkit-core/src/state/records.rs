@@ -73,7 +73,8 @@ pub struct CancelledMoves {
     pub at: UnixMillis,
 }
 
-/// A planned change of a primary that waits until the current primary has finished its in-flight work.
+/// A planned change of a primary that waits until the current primary has finished its in-flight
+/// work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Handover {
@@ -99,9 +100,9 @@ pub struct BrokenLink {
     pub primary: RaftId,
     /// The replica.
     pub replica: RaftId,
-    /// When the primary first reported it.
+    /// When the primary first reported the broken link.
     pub since: UnixMillis,
-    /// When the primary last reported it.
+    /// When the primary last reported the broken link.
     pub reported_at: UnixMillis,
     /// The log index of that report.
     pub reported_in: LogIndex,
@@ -121,7 +122,8 @@ pub struct DrainBegun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Outages {
-    /// Number of remembered outages when the node last went down. One is forgotten every 10 minutes after that.
+    /// Number of remembered outages when the node last went down. One is forgotten every 10 minutes
+    /// after that.
     pub count: u32,
     /// When the node last went down.
     pub at: UnixMillis,
@@ -144,20 +146,21 @@ impl Outages {
     }
 }
 
-/// What the state knows of balancing by load.
+/// The replicated state of load balancing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct LoadState {
     pub(super) balancing: Balancing,
     /// Whether an operator has chosen `balancing`, so that the options of nodes no longer apply.
     pub(super) is_chosen: bool,
-    /// While balancing is on, the node that each partition gets back after a failover. Otherwise empty.
+    /// While balancing is on, the preferred primary of each partition, which gets the role back
+    /// after a failover. Otherwise empty.
     pub(super) preferred: Vec<Option<RaftId>>,
-    /// In order. May have former members.
+    /// The nodes whose disks are nearly full, sorted. May include former members.
     pub(super) nearly_full: Vec<RaftId>,
-    /// The row that an operator has given a partition, and until when it stays.
+    /// The row to which an operator has pinned a partition, and the time at which the pin expires.
     pub(super) pins: BTreeMap<PartitionId, (Vec<RaftId>, UnixMillis)>,
-    /// The newest is last.
+    /// The steps taken, the newest last.
     pub(super) steps: VecDeque<TakenStep>,
 }
 
@@ -170,11 +173,12 @@ impl LoadState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Application {
-    /// The version of each state in the cluster. It never falls.
+    /// The version of each application state that the cluster uses. A version never falls.
     pub(super) versions: BTreeMap<String, u32>,
     /// The reports of the current processes, unless they are empty.
     pub(super) reports: BTreeMap<RaftId, (Incarnation, ApplicationReport)>,
-    /// The last machine of each member that has reported one. It outlasts the report, so that a restart moves no data.
+    /// The machine that each member last reported. It is kept after the report is dropped, so that
+    /// a restart moves no data.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) machines: BTreeMap<RaftId, Arc<str>>,
 }

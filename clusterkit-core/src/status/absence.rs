@@ -1,4 +1,5 @@
-//! What the rules say about nodes that are down: why they went, how they return, and what becomes of their replicas.
+//! Shared text for findings about nodes that are down: why they went down, how to bring them back,
+//! and what happens to their replicas.
 
 use alloc::format;
 use alloc::string::String;
@@ -18,11 +19,13 @@ use crate::state::ClusterState;
 use crate::text::shell_word;
 use crate::time::UnixMillis;
 
-/// A restart clears the report of a node. If the node goes down again within this time, the report may still be the reason.
+/// A restart clears the report of a node. If the node goes down again within this time, the report
+/// may still be the reason.
 const REASON_KEPT_FOR: Duration = Duration::from_mins(10);
 
 impl Facts<'_> {
-    /// Returns a finding about the nodes `down`, whose `advice` is for nodes that do not run.
+    /// Returns a finding about the nodes `down`. `advice` is the advice for the case that their
+    /// processes are not running.
     pub(super) fn about_absent(
         &self,
         code: &str,
@@ -46,7 +49,8 @@ impl Facts<'_> {
         format!("{} down{}", nodes_are(nodes), reason.unwrap_or_default())
     }
 
-    /// Says how to bring `nodes` back, which the sentence calls `them`.
+    /// Returns advice on how to bring `nodes` back. `them` is the text by which the advice refers
+    /// to the nodes.
     pub(super) fn start_again(&self, them: &str, nodes: &[&Arc<Node>]) -> String {
         match nodes.first() {
             // Kubernetes starts a pod again by itself.
@@ -116,9 +120,11 @@ impl Facts<'_> {
         }
     }
 
-    /// Adds a note on those of the nodes `down` that flap. They may be running: the leader holds them down for a while.
+    /// Adds a note to `advice` about the flapping nodes among `down`. They may be running, because
+    /// the leader keeps a flapping node marked down for a while.
     ///
-    /// Only the leader's detector knows that for sure. Every node has the events from which it counts its strikes.
+    /// Only the leader's failure detector knows for sure which nodes flap. But every node has the
+    /// failure events from which the detector counts strikes.
     fn allowing_for_flaps(&self, advice: String, down: &[&Arc<Node>]) -> String {
         let config = DetectorConfig::default();
         let flaps = |node: &&Arc<Node>| {

@@ -1,4 +1,5 @@
-//! [`Facts`]: what the rules read, and the figures of the status. `outage.rs` finds the partitions that reject requests.
+//! [`Facts`]: the input of the rules, and the figures of the status. `outage.rs` reports the
+//! partitions that reject requests.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -16,7 +17,8 @@ use crate::time::UnixMillis;
 
 /// The Raft voters, and whether a quorum of them is reachable.
 ///
-/// Both lists are empty on an external control plane, and on a starting node that has not received the Raft membership.
+/// Both lists are empty on an external control plane, and on a starting node that has not received
+/// the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "nodes build it for each request")]
 pub struct Votes {
@@ -34,19 +36,20 @@ pub struct Votes {
 pub struct LocalFacts {
     /// The responding node.
     pub node: Option<NodeId>,
-    /// Its own notices. The log lacks them without a quorum.
+    /// The node's own notices. Without a quorum, they do not reach the Raft log.
     pub notices: Vec<Notice>,
     /// The operations in progress.
     pub operations: Vec<Operation>,
     /// The configured number of voters.
     pub max_voters: usize,
-    /// When it last heard from a leader.
+    /// When the node last heard from a leader.
     pub last_contact: Option<UnixMillis>,
-    /// The members that have not responded to it for long, while it has no quorum.
+    /// The members that have not responded to the node for a long time, while it has no quorum.
     pub silent: Vec<RaftId>,
-    /// Whether its next start continues without the lost quorum.
+    /// Whether a recovery has been requested, so that the node's next start continues without the
+    /// lost quorum.
     pub has_ordered_recovery: bool,
-    /// Why its application reports it as down.
+    /// The reason why the node's application reports the node as down.
     pub down_reason: Option<Arc<str>>,
     /// Why the external control plane commits nothing, during an outage.
     pub external_outage: Option<ExternalOutage>,
@@ -62,7 +65,8 @@ pub struct ExternalOutage {
     pub control_plane: String,
     /// The cause, as text for the operator.
     pub cause: String,
-    /// Whether the control plane has lost the cluster's log, so that its repair is not enough.
+    /// Whether the control plane has lost the cluster's log, so that repairing the control plane is
+    /// not enough.
     pub needs_recovery: bool,
 }
 
@@ -75,7 +79,7 @@ pub(super) enum Outage {
     /// The primary does not reach a replica that it needs.
     BrokenLink,
     BelowMinInSync,
-    /// The primary has no disk space, or too few in-sync replicas have.
+    /// The primary has no disk space, or too few in-sync replicas have disk space.
     FullDisk,
 }
 
@@ -104,7 +108,8 @@ impl Outage {
     }
 }
 
-/// Returns the link that blocks `partition`. A replica with a full disk is reached, and refuses the entries.
+/// Returns the broken link that blocks `partition`. A link to a replica with a full disk is
+/// ignored: that replica is reachable, but rejects the entries.
 pub(super) fn blocking_link<'a>(
     state: &'a ClusterState,
     partition: &'a Partition,
@@ -123,7 +128,7 @@ pub(super) struct Facts<'a> {
     pub(super) takers: usize,
     /// How many in-sync replicas each partition should have.
     pub(super) wanted: usize,
-    /// The partitions that have fewer.
+    /// The partitions that have fewer live in-sync replicas than `wanted`.
     pub(super) short: Vec<PartitionId>,
     /// The partitions that reject reads or writes.
     pub(super) outages: Vec<(Outage, PartitionId)>,
@@ -171,7 +176,8 @@ impl<'a> Facts<'a> {
         down.filter(|node| counts(node)).collect()
     }
 
-    /// While Raft replaces its only voter, it lists both nodes as standbys.
+    /// Returns whether the cluster has Raft voters. Standbys count too, because Raft lists both
+    /// nodes as standbys while it replaces its only voter.
     pub(super) const fn has_voters(&self) -> bool {
         !self.votes.voters.is_empty() || !self.votes.standbys.is_empty()
     }
@@ -209,8 +215,8 @@ impl<'a> Facts<'a> {
         read_only.saturating_sub(self.awaiting()).min(served)
     }
 
-    /// Returns how many arbitrary nodes may fail, and whether the quorum sets that limit. As for `may_stop`, a node that is
-    /// about to stop counts as stopped already.
+    /// Returns how many arbitrary nodes may fail, and whether the quorum sets that limit. As for
+    /// `may_stop`, a node that is about to stop counts as stopped already.
     pub(super) fn fault_tolerance(&self) -> (usize, bool) {
         let state = self.state;
         let voters = &self.votes.voters;

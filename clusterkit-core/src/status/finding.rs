@@ -16,21 +16,23 @@ use crate::time::UnixMillis;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// A stable name for programs, such as `node_down`. Later releases may add codes.
+    /// A stable, machine-readable name, such as `node_down`. Later releases may add codes.
     pub code: String,
-    /// What it means for the cluster.
+    /// What the finding means for the cluster.
     pub severity: Severity,
-    /// The ids of the nodes, or the names of the tokens, that it is about. Empty if it concerns the whole cluster.
+    /// The ids of the nodes, or the names of the tokens, that the finding is about. Empty if it
+    /// concerns the whole cluster.
     pub subject: Vec<String>,
-    /// What is wrong, for people.
+    /// A human-readable description of what is wrong.
     pub cause: String,
     /// When it began, if that is known.
     pub since: Option<UnixMillis>,
     /// What the operator can do, or what happens next, unless `cause` says so.
     pub advice: Option<String>,
-    /// The code of an earlier finding of which this one is a symptom. The advice of that one ends both.
+    /// The code of an earlier finding of which this finding is a symptom. Following the advice of
+    /// the earlier finding resolves both.
     pub part_of: Option<String>,
-    /// Its kind in the field `notices` of `/v1/status`.
+    /// The kind under which the field `notices` of `/v1/status` lists this finding.
     pub notice_kind: Option<Arc<str>>,
     /// The last error that the reporting node has seen.
     pub last_error: Option<Arc<str>>,
@@ -101,7 +103,8 @@ impl Finding {
         self
     }
 
-    /// Returns whether this is a problem with a cure of its own.
+    /// Returns whether this finding is a problem that needs its own fix, and not a symptom of
+    /// another finding.
     pub(super) const fn is_blocker(&self) -> bool {
         !matches!(self.severity, Severity::Info | Severity::Moving) && self.part_of.is_none()
     }
@@ -117,7 +120,7 @@ impl Finding {
         line
     }
 
-    /// Returns the one of the `earlier` findings of which this is a symptom.
+    /// Returns the finding among `earlier` of which this finding is a symptom.
     fn cause_among<'a>(&self, earlier: &'a [Self]) -> Option<&'a Self> {
         let outage = earlier
             .first()
@@ -141,7 +144,7 @@ impl Finding {
 /// Sorts `findings`, the worst first, and marks the symptoms.
 pub(super) fn ranked(mut findings: Vec<Finding>) -> Vec<Finding> {
     findings.order_by_key(|finding| {
-        // A node of a later release may report a code that this one lacks.
+        // A node of a later release may report a code that this build does not know.
         let rank = CODES.iter().position(|code| *code == finding.code);
         (Reverse(finding.severity), rank.unwrap_or(CODES.len()))
     });

@@ -1,4 +1,5 @@
-//! Finds a machine whose failure would stop the cluster or a partition, because several nodes share it.
+//! Finds a machine whose failure would stop the cluster or a partition, because several nodes share
+//! it.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -13,10 +13,12 @@ use super::text::{names, nodes_are, rounded};
 use crate::state::ClusterState;
 use crate::text::counted;
 
-/// `clusterkit nodes` shows all of them.
+/// The maximum number of findings about unhealthy nodes, one for each reason. `clusterkit nodes`
+/// shows all reasons.
 const REASONS_SHOWN_MAX: usize = 5;
 
-/// A node with so many remembered outages is in a crash loop, until it has run for [`STEADY_AFTER`].
+/// A node with at least this many remembered outages is in a crash loop, until it has run for
+/// [`STEADY_AFTER`].
 const LOOP_OUTAGES: u32 = 3;
 const STEADY_AFTER: Duration = Duration::from_secs(15);
 

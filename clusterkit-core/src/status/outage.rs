@@ -1,4 +1,5 @@
-//! The rules about partitions that reject reads or writes. `facts.rs` finds the reason of each partition.
+//! The rules about partitions that reject reads or writes. `facts.rs` determines the reason for
+//! each partition.
 
 use alloc::format;
 use alloc::string::String;
@@ -14,7 +15,7 @@ use crate::node::Node;
 use crate::partition::Partition;
 use crate::text::counted;
 
-/// The partitions that have one kind of outage, at least one.
+/// The partitions that have the same kind of outage. The slice is never empty.
 type Affected<'a> = [(PartitionId, &'a Partition)];
 
 type Describe = fn(&Facts<'_>, &Affected<'_>) -> Option<Finding>;

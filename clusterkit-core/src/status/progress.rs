@@ -13,7 +13,7 @@ use crate::id::NodeId;
 use crate::operation::{Blocker, Operation, OperationKind, OperationState, planned};
 use crate::text::counted;
 
-/// A shorter operation is ordinary work.
+/// An operation that has run for less than this is ordinary work, and causes no finding.
 const OPERATION_SHOWN_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) fn rebalance(facts: &Facts<'_>) -> Vec<Finding> {
@@ -45,11 +45,13 @@ pub(super) fn pauses(facts: &Facts<'_>) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Returns one finding for each node that operations have long waited for, and one for all other waits.
+/// Returns one finding for each node for which operations have waited a long time, and one finding
+/// for all other long waits.
 pub(super) fn long_operations(facts: &Facts<'_>) -> Vec<Finding> {
     let mut by_node: BTreeMap<Option<&NodeId>, Vec<&Operation>> = BTreeMap::new();
     for operation in &facts.local.operations {
-        // The findings about nodes that are down describe a repair.
+        // Repairs are skipped, because the findings about nodes that are down already describe
+        // them.
         if operation.kind != OperationKind::Repair
             && facts.now >= operation.since + OPERATION_SHOWN_AFTER
             && let Some(blocker) = operation.blockers.first()
@@ -97,7 +99,8 @@ const fn awaited_node(blocker: &Blocker) -> Option<&NodeId> {
     }
 }
 
-/// Finds a final copy that is late, or a move that it may have cancelled and that waits for its next attempt.
+/// Finds a final copy that is overdue, or a move that may have been cancelled because of such a
+/// copy and that waits for its next attempt.
 pub(super) fn late_final_copy(facts: &Facts<'_>) -> Vec<Finding> {
     let state = facts.state;
     let late = state.handovers().find_map(|(id, open)| {

@@ -35,7 +35,7 @@ pub(super) fn missing(facts: &Facts<'_>) -> Vec<Finding> {
         return Vec::new();
     }
     let finding = if let Some(reason) = &local.down_reason {
-        // Such a node asks for no lease, so it cannot tell whether there is a quorum.
+        // Such a node requests no lease, so it cannot tell whether there is a quorum.
         let cause = format!("this node reports itself as down: {reason}");
         Finding::new("application_down", Severity::Unavailable, cause)
             .advise("mend its application; another node knows the state of the cluster")
@@ -57,7 +57,8 @@ fn no_majority(facts: &Facts<'_>) -> Finding {
         return Finding::new("no_quorum", Severity::Unavailable, cause)
             .advise("`clusterkit recover` has been run: stop this node, and start it again");
     }
-    // The log has no failure since the loss of the quorum, and may call this very node down.
+    // The Raft log records no failure after the loss of the quorum, and may show the responding
+    // node itself as down.
     let voters = facts
         .votes
         .voters
@@ -76,7 +77,8 @@ fn no_majority(facts: &Facts<'_>) -> Finding {
     facts.about_absent("no_quorum", Severity::Unavailable, &down, cause, advice)
 }
 
-/// Returns the command that continues without the members that do not respond, if they have the quorum.
+/// Returns advice on the command that continues without the unresponsive members, if no quorum is
+/// possible without them.
 fn recovery(facts: &Facts<'_>) -> Option<String> {
     let voters = &facts.votes.voters;
     let silent = &facts.local.silent;

@@ -51,7 +51,8 @@ pub(super) fn under_replicated(facts: &Facts<'_>) -> Vec<Finding> {
 fn grows(state: &ClusterState) -> bool {
     let mut homes = state.home().zip(state.partitions().iter());
     let has_lost_one = homes.any(|(home, partition)| live_in_sync(state, partition) < home.count());
-    // The home forgets a member that an empty disk has replaced.
+    // The home placement does not include a member that a node with an empty disk has replaced, so
+    // that case is checked separately.
     let mut replacements = state.nodes().filter(|node| !state.has_new_name(node));
     let is_refilling = replacements.any(|node| {
         state.partitions().iter().any(|partition| {
@@ -73,8 +74,8 @@ fn grows(state: &ClusterState) -> bool {
     }
 }
 
-/// Finds the replicas and voters that a failure has cost, and that no other node could replace. A node that has left, or
-/// that an operator has drained or removed, is no failure.
+/// Finds the replicas and voters that were lost in a failure, and that no other node could replace.
+/// A node that has left, or that an operator has drained or removed, does not count as failed.
 pub(super) fn lost(facts: &Facts<'_>) -> Vec<Finding> {
     let state = facts.state;
     let failed = Vec::from_iter(state.nodes().filter(|node| {
@@ -117,7 +118,8 @@ pub(super) fn lost(facts: &Facts<'_>) -> Vec<Finding> {
     }))
 }
 
-/// Describes the failed nodes that are no members any more, if they have left only so many `replicas`.
+/// Describes the failed nodes that are no longer members. `replicas` is the text that says how many
+/// replicas remain.
 fn forgotten(facts: &Facts<'_>, replicas: &str) -> Option<Finding> {
     let failed = facts.state.last_failed();
     let takers = facts.takers;

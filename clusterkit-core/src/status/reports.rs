@@ -1,4 +1,4 @@
-//! The rules that pass on what the nodes report: their alarms and their notices.
+//! The rules that turn the alarms and notices of the nodes into findings.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -26,7 +26,7 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Returns the notices of the live nodes, with one finding for those that have the same text.
+/// Returns the notices of the live nodes as findings. Notices with the same text share one finding.
 pub(super) fn notices(facts: &Facts<'_>) -> Vec<Finding> {
     let local = facts.local;
     let others = facts.state.notices();

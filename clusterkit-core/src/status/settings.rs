@@ -26,7 +26,7 @@ pub(super) fn no_spare_replica(facts: &Facts<'_>) -> Vec<Finding> {
     let replicas = facts.wanted;
     let minimum = state.config().min_in_sync as usize;
     let has_spare_vote = !(1..3).contains(&(votes.voters.len() + votes.standbys.len()));
-    // While nodes or replicas are missing, other findings say how to get them.
+    // While nodes or replicas are missing, other findings say how to restore them.
     let is_complete =
         state.is_placed() && facts.short.is_empty() && facts.down(&|_| true).is_empty();
     let applies = is_complete && state.enforces_min_in_sync() && has_spare_vote;
@@ -80,7 +80,8 @@ pub(super) fn few_partitions(facts: &Facts<'_>) -> Vec<Finding> {
     )
 }
 
-/// Warns if a platform seems to replace nodes under new names, while the cluster waits for the old ones.
+/// Warns if a platform seems to replace nodes under new names, while the cluster waits for the old
+/// ones.
 pub(super) fn replaced_names(facts: &Facts<'_>) -> Vec<Finding> {
     let state = facts.state;
     let down = facts

@@ -13,16 +13,17 @@ use crate::security::{Grant, TokenRecord};
 use crate::text::{escaped, shell_word};
 use crate::time::UnixMillis;
 
-/// The longest warning before an expiry, as for certificates.
+/// The earliest warning comes this long before an expiry, as for certificates.
 const NOTICE_MAX: Duration = Duration::from_hours(4 * 24);
 
-/// A short-lived token warns only for the last part of its life.
+/// The warning about a short-lived token lasts for its lifetime divided by this number.
 const NOTICE_PART: u32 = 4;
 
-/// `clusterkit token list` shows all of them.
+/// The maximum number of findings about client tokens. `clusterkit token list` shows all tokens.
 const TOKENS_SHOWN_MAX: usize = 5;
 
-/// Warns if no join token will be left, until there is a new one. Revoking all of them is a decision, and no finding.
+/// Warns if the last join token is about to expire or has expired, until a new one is created.
+/// Revoking all join tokens is deliberate, and causes no finding.
 pub(super) fn join(facts: &Facts<'_>) -> Vec<Finding> {
     let tokens = usable(facts).filter(|token| token.grant == Grant::Join);
     let last = tokens.max_by_key(|token| token.expires_at.unwrap_or(UnixMillis(u64::MAX)));
@@ -33,7 +34,8 @@ pub(super) fn join(facts: &Facts<'_>) -> Vec<Finding> {
     }))
 }
 
-/// Warns of client tokens, until they are revoked, or have been expired for as long as they have warned before.
+/// Warns of client tokens that expire. A warning ends when the token is revoked, or when it has
+/// lasted as long after the expiry as before it.
 pub(super) fn clients(facts: &Facts<'_>) -> Vec<Finding> {
     let tokens = usable(facts).filter(|token| token.grant != Grant::Join);
     let findings = tokens.filter_map(|token| {
@@ -53,7 +55,7 @@ pub(super) fn clients(facts: &Facts<'_>) -> Vec<Finding> {
     findings.take(TOKENS_SHOWN_MAX).collect()
 }
 
-/// Returns the tokens that nothing but their expiry ends.
+/// Returns the tokens that are neither revoked nor used up. They may have expired.
 fn usable<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a TokenRecord> {
     let tokens = facts.state.security().tokens.iter();
     tokens.filter(|token| !token.revoked && token.uses_left != Some(0))

@@ -1,5 +1,5 @@
-//! Derives a [`Topology`] from an earlier one, and finds the rows in which they may differ. Both cost time only for
-//! the blocks of rows that changed.
+//! Derives a [`Topology`] from an earlier one, and finds the rows in which two topologies may
+//! differ. Both operations spend time only on the blocks of rows that changed.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -10,8 +10,8 @@ use crate::id::{Epoch, PartitionId, RaftId};
 use crate::node::Node;
 
 impl Topology {
-    /// Returns in order the partitions whose rows may differ from those in `base`. They are few if one snapshot was
-    /// derived from the other.
+    /// Returns, in order, the partitions whose rows may differ from their rows in `base`. There are
+    /// few such partitions if one snapshot was derived from the other.
     pub fn unshared<'a>(&'a self, base: &'a Self) -> impl Iterator<Item = PartitionId> {
         let count = self.partition_count() as usize;
         let is_shared = move |at: usize| {
@@ -23,9 +23,11 @@ impl Topology {
         rows.map(PartitionId::from_index)
     }
 
-    /// Returns the snapshot for `epoch` with these `nodes` and changed `rows`. It shares the other rows with this one.
+    /// Returns the snapshot for `epoch` with these `nodes` and changed `rows`. It shares the other
+    /// rows with this one.
     ///
-    /// Returns `None` if a node was removed, or if a list or row is invalid: use [`Self::new`] then.
+    /// Returns `None` if a node was removed, or if a list or row is invalid: use [`Self::new`]
+    /// then.
     #[must_use]
     pub fn updated(
         &self,

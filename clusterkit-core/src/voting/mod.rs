@@ -1,4 +1,5 @@
-//! Which nodes vote, and which stand by to take over. Raft applies both choices, and the engine for etcd the second.
+//! Which nodes are voters, and which are standbys. The Raft control plane applies both choices; the
+//! engine for etcd uses only the choice of standbys.
 
 mod standbys;
 mod voters;

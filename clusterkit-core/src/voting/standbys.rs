@@ -1,8 +1,9 @@
 //! Chooses the standbys (Raft learners) among the nodes, as a pure function.
 //!
-//! The number of members is limited, because the leader sends heartbeats and every entry to each of them.
-//! The slots that voters do not use are for standbys, which replace voters that fail. All other nodes are
-//! observers. `voters.rs` chooses the voters, and the control plane applies both choices.
+//! The number of members is limited, because the leader sends heartbeats and every entry to each of
+//! them. The slots that voters do not use are for standbys, which replace voters that fail. All
+//! other nodes are observers. `voters.rs` chooses the voters, and the control plane applies both
+//! choices.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -35,13 +36,13 @@ pub struct StandbyCandidate {
 
 /// Chooses the standbys among `nodes`, which must be all nodes of the cluster.
 ///
-/// The Raft membership has room for `max_voters` plus `standbys` members. The standbys get all slots that the
-/// current voters do not use.
+/// The Raft membership has room for `max_voters` plus `standbys` members. The standbys get all
+/// slots that the current voters do not use.
 ///
-/// Order of preference: nodes that should become voters (because a zone holds too many votes, or there
-/// are too few voters), alive, already a standby, then the zone with the fewest Raft members, then
-/// the node that joined first. So a dead standby is replaced only by a live node, and a live standby only
-/// by a node that should become a voter.
+/// Order of preference: nodes that should become voters (because a zone holds too many votes, or
+/// there are too few voters), alive, already a standby, then the zone with the fewest Raft members,
+/// then the node that joined first. So a dead standby is replaced only by a live node, and a live
+/// standby only by a node that should become a voter.
 #[doc(alias = "choose_learners")]
 #[must_use]
 pub fn choose_standbys(

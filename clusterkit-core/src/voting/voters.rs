@@ -1,7 +1,7 @@
 //! Chooses the voters among the Raft members, as a pure function.
 //!
-//! There are one, three, five or seven voters, never an even number. On the leader, the parent module
-//! finds out which members are alive and caught up, and applies the choice.
+//! There are one, three, five or seven voters, never an even number. On the leader,
+//! `clusterkit-raft` finds out which members are alive and caught up, and applies the choice.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -33,7 +33,8 @@ pub struct VoterCandidate {
 }
 
 impl VoterCandidate {
-    /// Returns whether this member can be chosen: it is a voter already, or it is alive and caught up.
+    /// Returns whether this member can be chosen: it is a voter already, or it is alive and caught
+    /// up.
     const fn is_eligible(&self) -> bool {
         self.voter || (self.alive && self.caught_up)
     }
@@ -41,11 +42,11 @@ impl VoterCandidate {
 
 /// Chooses the voters among `members`, which must be all Raft members that stay in the cluster.
 ///
-/// Order of preference: alive, already a voter, the leader, caught up, then the zone with the fewest
-/// voters, then the member that joined first. If at least three zones have a live candidate, no zone
-/// holds a quorum. A dead voter is replaced only by a live member that is caught up, in the same
-/// change. Returns `None` if no member can be chosen, or if the choice would have no live quorum:
-/// the voters must then stay unchanged.
+/// Order of preference: alive, already a voter, the leader, caught up, then the zone with the
+/// fewest voters, then the member that joined first. If at least three zones have a live candidate,
+/// no zone holds a quorum. A dead voter is replaced only by a live member that is caught up, in the
+/// same change. Returns `None` if no member can be chosen, or if the choice would have no live
+/// quorum: the voters must then stay unchanged.
 #[must_use]
 pub fn choose_voters(members: &[VoterCandidate], max_voters: u32) -> Option<BTreeSet<RaftId>> {
     let eligible: Vec<&VoterCandidate> = members.iter().filter(|m| m.is_eligible()).collect();
@@ -92,9 +93,11 @@ pub fn choose_voters(members: &[VoterCandidate], max_voters: u32) -> Option<BTre
     Some(chosen.iter().map(|member| member.id).collect_tree())
 }
 
-/// Returns the `members` that may vote. Those that are `retiring`, because they are drained or evicted, are left out, except
-/// for as many as keep three voters. A single member that stays takes over alone, because it could not outvote the others' stop,
-/// but only if it `has_whole_log`: a member that has just died still counts as alive, and would take the quorum with it.
+/// Returns the `members` that may vote. Members that are `retiring`, because they are drained or
+/// evicted, are left out, unless they are needed to keep three voters. If only one member stays, it
+/// becomes the only voter, because it would lose the quorum when the others stop. It does so only
+/// if `has_whole_log` holds for it: a member that has just died still counts as alive, and making
+/// it the only voter would lose the quorum.
 pub fn without_retiring(
     members: Vec<VoterCandidate>,
     is_retiring: impl Fn(RaftId) -> bool,

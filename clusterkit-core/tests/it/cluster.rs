@@ -1,7 +1,8 @@
-//! A virtual cluster for tests: members that run the machine of a node ([`Member`]), copy data, die and return.
+//! A virtual cluster for tests: members that run a node's state machine ([`Member`]), copy data,
+//! die and return.
 //!
-//! The log and the network are perfect, unless a test cuts links: every command is applied at once, and every
-//! request is answered at once.
+//! The log and the network are perfect, unless a test cuts links: every command is applied at once,
+//! and every request is answered at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ const TICK: Duration = Duration::from_millis(50);
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
 
-/// The interval in which a process runs whose loops are late.
+/// A process whose loops are late runs only once in this many ticks.
 const LATE: u64 = 4;
 
 /// The process of a virtual node, and whether it runs.
@@ -43,7 +44,7 @@ pub(crate) struct Process {
     seen: (LogIndex, u64, HealthReport),
 }
 
-/// An answer that a node has not given yet.
+/// An acknowledgement of a copy or a release that a node has not sent yet.
 #[derive(Clone, Copy, Debug)]
 struct Task {
     node: RaftId,
@@ -71,7 +72,7 @@ pub(crate) struct Cluster {
     pub(crate) copies: usize,
     /// The number of plans proposed so far.
     pub(crate) plans: usize,
-    /// Whether answers wait for [`Cluster::finish`].
+    /// Whether acknowledgements are held back until [`Cluster::finish`].
     pub(crate) slow: bool,
     tasks: Vec<Task>,
     /// The health reports of nodes, and whether they report late loops.
@@ -79,9 +80,10 @@ pub(crate) struct Cluster {
     /// How many more copies the active plan may start, and how many the last placement needs.
     allowed: usize,
     needed: usize,
-    /// How many nodes the leader expects, for certain and probably.
+    /// How many nodes the leader expects: the number that is certain to join, and the number that
+    /// probably joins.
     expected: (usize, usize),
-    /// The requests without an answer, each with the process that waits for it.
+    /// The requests that have no response yet, each with the process that waits for the response.
     asked: BTreeMap<RequestId, (RaftId, CorrelationId)>,
     requests: u64,
 }
@@ -167,7 +169,8 @@ impl Cluster {
         self.processes.insert(me, process);
     }
 
-    /// Lets the first placement wait for this many nodes: for certain, and for a limited time.
+    /// Makes the first placement wait for `certain` nodes without a timeout, and for `probable`
+    /// nodes for a limited time.
     pub(crate) fn expect(&mut self, certain: usize, probable: usize) {
         self.expected = (certain, probable);
         let spec = self.processes[&self.leader].spec.clone();
@@ -181,7 +184,7 @@ impl Cluster {
         }
     }
 
-    /// Returns what the program of `node` sees of its member.
+    /// Returns the view of its member that the application of `node` has.
     pub(crate) fn view(&self, node: RaftId) -> MemberView {
         self.processes[&node].member.view()
     }
@@ -241,8 +244,8 @@ impl Cluster {
         }
     }
 
-    /// Gives one of the waiting answers. The process may have died or got a newer request since
-    /// then.
+    /// Sends one of the pending acknowledgements. The process may have died or received a newer
+    /// request in the meantime.
     pub(crate) fn finish(&mut self, task: usize) {
         if self.tasks.is_empty() {
             return;
@@ -262,14 +265,14 @@ impl Cluster {
         let _ = self.apply(&command);
     }
 
-    /// Drops the waiting answers of `node`, or with `None` of all nodes, as if their hooks never
-    /// ended.
+    /// Drops the pending acknowledgements of `node`, or of all nodes if it is `None`, as if their
+    /// hooks never returned.
     pub(crate) fn lose(&mut self, node: Option<RaftId>) {
         self.tasks
             .retain(|task| node.is_some_and(|node| task.node != node));
     }
 
-    /// Gives all waiting answers; later answers come at once.
+    /// Sends all pending acknowledgements. Later acknowledgements are sent at once.
     pub(crate) fn hurry(&mut self) {
         self.slow = false;
         while !self.tasks.is_empty() {
@@ -378,7 +381,8 @@ impl Cluster {
     pub(crate) fn resume(&mut self, node: RaftId) {
         self.processes.get_mut(&node).unwrap().up = true;
         let at = self.wall();
-        // It was marked down before it saw its announcement, and repeats it. `send` drops such requests.
+        // A node that was marked down before it saw its announcement repeats the announcement.
+        // `send` drops such requests, so it is applied here.
         let is_down = self
             .state
             .node(node)
@@ -470,7 +474,7 @@ impl Cluster {
         is_late && !self.ticks.is_multiple_of(LATE)
     }
 
-    /// Passes a fact to the member `node`, if its process runs.
+    /// Passes `input` to the member `node`, if its process runs.
     pub(crate) fn tell(&mut self, node: RaftId, input: Input) {
         let time = self.time();
         if let Some(process) = self.processes.get_mut(&node).filter(|process| process.up) {
@@ -478,7 +482,7 @@ impl Cluster {
         }
     }
 
-    /// Lets every process act at the present time. Returns whether one had something to do.
+    /// Lets every process act at the current time. Returns whether any process had something to do.
     fn poll_outputs(&mut self) -> bool {
         let state = Arc::new(self.state.clone());
         let time = self.time();
@@ -589,7 +593,7 @@ impl Cluster {
                 self.tell(node, Input::Transferred(correlation_id));
             }
             Output::EndWork(lost) => {
-                // The program runs no jobs.
+                // The application runs no jobs.
                 self.tell(node, Input::WorkEnded(lost));
             }
             Output::Publish | Output::Note(_) | Output::Wait(_) => {}
@@ -606,7 +610,8 @@ impl Cluster {
     ) {
         let to = match to {
             Receiver::Member(node) => Some(*node),
-            // A node that joins has its log at once, so its reports are enough.
+            // A joining node has the log at once here, so its heartbeats are enough, and these
+            // requests are dropped.
             Receiver::Address(_) | Receiver::Holder(..) => None,
         };
         let to = to.filter(|to| self.reach(from, *to) && self.processes[to].up);

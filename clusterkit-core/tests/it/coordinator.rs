@@ -428,7 +428,7 @@ fn rule_07_a_leader_change_alone_moves_nothing() {
     assert_eq!(world.copies, copies, "nothing was copied twice");
 }
 
-/// Otherwise the first placement waits forever.
+/// If such a node did not count, the first placement would wait forever.
 #[test]
 fn a_node_that_takes_no_data_counts_as_expected_node() {
     let mut world = Cluster::new(8);
@@ -539,7 +539,8 @@ fn an_empty_partition_does_not_wait_for_a_node_that_is_down() {
     assert_eq!(world.state.node(two).unwrap().status, NodeStatus::Down);
     assert_eq!(world.plans, 0, "the first placement waits for three nodes");
     world.join("node-3");
-    // One down node of two exceeded the limit; one of three does not, after a while.
+    // One down node out of two exceeded the limit on down nodes. One out of three does not, which
+    // takes effect after a while.
     world.run(Duration::from_secs(15));
     let served = |world: &Cluster| {
         let partitions = world.state.partitions().iter();
@@ -664,7 +665,8 @@ fn a_leader_elected_while_it_was_joining_activates_itself() {
     assert!(decision.commands.contains(&activate), "{decision:?}");
 }
 
-/// Covers a leaving leader whose only other node has lost its disk, which the leader does not know yet.
+/// Covers a leaving leader whose only other node has lost its disk, which the leader does not know
+/// yet.
 #[test]
 fn a_leader_leaves_only_while_another_node_sends_heartbeats() {
     let mut world = World::formed(1, 4, 1);
@@ -717,11 +719,11 @@ fn a_leader_that_skips_states_does_not_count_an_earlier_outage() {
         at: UnixMillis(AT.0 + 1_000),
     });
     assert!(!evicts(&world.state, delay));
-    // It went down for the second time, so the delay is longer.
+    // The node went down for the second time, so the repair delay is longer.
     assert!(evicts(&world.state, delay * 3));
 }
 
-/// After a restart of all nodes, one is still catching up and another starts late.
+/// After a restart of all nodes, one node is still catching up and another starts late.
 #[test]
 fn too_few_replicas_shorten_the_repair_delay_only_if_another_node_can_take_one() {
     for (nodes, evicts_at_once) in [(3, false), (4, true)] {

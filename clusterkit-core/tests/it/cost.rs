@@ -1,4 +1,5 @@
-//! What a change costs, counted in allocations: the same for a table of any size. And what a state at rest keeps.
+//! Tests that the cost of a change, counted in allocations, is the same for a partition table of
+//! any size. Also tests how much memory an idle state retains.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,8 +42,8 @@ fn placed(partitions: u32) -> ClusterState {
     state
 }
 
-/// Does what a node does for a batch of one command: applies it to a clone of the published state, and derives the
-/// next topology.
+/// Does what a node does for a batch of one command: applies it to a clone of the published state,
+/// and derives the next topology.
 fn publish(state: &mut ClusterState, command: &Command) -> AllocationInfo {
     let before = state.clone();
     let topology = state.topology(ME);
@@ -54,7 +55,8 @@ fn publish(state: &mut ClusterState, command: &Command) -> AllocationInfo {
     })
 }
 
-/// The larger tables have trees with a few more levels.
+/// Asserts that two costs are about equal. The margin is for the larger tables, whose trees have a
+/// few more levels.
 #[track_caller]
 fn assert_alike(what: &str, small: AllocationInfo, large: AllocationInfo) {
     assert!(
@@ -90,7 +92,8 @@ fn a_write_of_one_key_costs_the_same_with_any_number_of_keys() {
 
 #[test]
 fn a_move_of_one_partition_costs_the_same_with_any_number_of_partitions() {
-    // A node is down, the plan moves every partition, and the large cluster has kept thousands of events.
+    // A node is down, the plan moves every partition, and the large cluster has kept thousands of
+    // events.
     let costs = |partitions: u32| {
         let mut state = placed(partitions);
         apply(&mut state, &mark_down(&[3]));
@@ -182,7 +185,8 @@ fn hooks_do_not_copy_the_changes_that_wait_for_room() {
 
 #[test]
 fn a_restart_costs_one_hook_call_for_each_replica_unless_the_application_observes_all() {
-    // The changes of the larger table are dropped, so its hooks get the records.
+    // With the larger table, the partition changes are dropped from the events, so the hook calls
+    // are derived from the partition records.
     for partitions in [512, 16_384] {
         let mut state = placed(partitions);
         let cursor = state.last_event();

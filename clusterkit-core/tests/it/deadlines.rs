@@ -18,7 +18,8 @@ use clusterkit_core::pause::Work;
 use crate::cluster::{Cluster, drain};
 use crate::world::World;
 
-/// Returns a settled cluster of four nodes whose copies may take 60 s and releases 20 s.
+/// Returns a settled cluster of four nodes, with deadlines of 60 s for a copy and 20 s for a
+/// release.
 fn settled(partitions: u32) -> Cluster {
     let mut world = Cluster::with(ClusterConfig {
         partition_count: partitions,
@@ -529,7 +530,7 @@ fn a_report_that_overtakes_the_log_is_kept_until_its_stage_is_known() {
         .map(|report| report.stage.0)
         .collect();
     assert_eq!(left, [next]);
-    // The log shows that it opened no stage.
+    // The next log entry shows that the reported stage was never opened.
     world.join("node-5");
     book.retain_awaited(&world.state);
     assert_eq!(book.after(0).0, []);

@@ -15,7 +15,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
 use proptest::prelude::*;
 
-/// A node by weight, zone, and whether it takes data.
+/// A node: its weight, its zone, and whether it takes data.
 type Spec = (u32, u8, bool);
 
 fn nodes(specs: &[Spec]) -> Vec<PlacementNode> {

@@ -242,7 +242,7 @@ fn from_level_6_an_event_tells_each_new_reason_of_an_unhealthy_node() {
     }
 }
 
-/// The level from which on changes of operators are events.
+/// The level from which the changes that operators make emit events.
 const OPERATOR_EVENTS: u32 = 4;
 
 #[test]

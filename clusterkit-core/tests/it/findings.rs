@@ -137,7 +137,7 @@ fn beside_a_full_disk_only_its_own_node_may_stop() {
     world.refused(reserve(1));
     assert_matches!(step(&world, 3), Prestop::Reserve { force: false, .. });
 
-    // A node must be able to stop for a larger disk, although writes fail already.
+    // A node must be able to stop in order to get a larger disk, although writes already fail.
     report_full_disk(&mut world, 2);
     assert_quoted(&status(&world), "no_disk_space");
     assert!(may_stop(&world.state, &[spec(3).id], &[]).unwrap().is_yes());

@@ -1,5 +1,5 @@
-//! Rules 4 and 5: an unhealthy node hands its primaries over without moving data, and a node that goes down
-//! repeatedly has a longer repair delay.
+//! Rules 4 and 5: an unhealthy node hands its primaries over without moving data, and a node that
+//! goes down repeatedly has a longer repair delay.
 
 use std::assert_matches;
 use std::time::Duration;
@@ -162,7 +162,7 @@ fn a_dead_node_is_marked_down_even_if_all_others_report_delays() {
     );
     world.run(Duration::from_millis(1_500));
     assert!(world.state.is_live(two), "the leader is late too");
-    // The longest grace of a leader that is scheduled late.
+    // This is the longest grace period that a leader allows when it is itself scheduled late.
     world.run(Duration::from_secs(5));
     assert_eq!(world.state.node(two).unwrap().status, NodeStatus::Down);
 }
@@ -184,7 +184,8 @@ fn each_fall_doubles_the_repair_delay_and_is_forgotten_after_a_while() {
     };
     let delays: Vec<u64> = [10, 20, 30, 40, 50, 60].map(&mut outage).into();
     assert_eq!(delays, [300, 600, 1_200, 2_400, 2_400, 2_400], "bounded");
-    // One of six outages is forgotten every ten minutes: after forty minutes two are left, plus the new one.
+    // One of six outages is forgotten every ten minutes: after forty minutes two are left, plus the
+    // new one.
     assert_eq!(outage(60 + 4 * 600), 1_200);
     assert_eq!(outage(100_000), 300);
 }
@@ -237,18 +238,19 @@ fn rule_04_a_flapping_node_gets_fewer_primaries_until_its_falls_are_forgotten() 
         "one outage does not count as flapping"
     );
     outage(&mut world, two, 1);
-    // The node has half a share of 3.5 in total: 36 / 7 = 5.1.
+    // The node has half a share, and all shares add up to 3.5: 36 / 7 = 5.1.
     assert!(
         (5..=6).contains(&primaries(&world, two)),
         "{}",
         primaries(&world, two)
     );
     outage(&mut world, two, 1);
-    // The node has a quarter share of 3.25 in total: 36 / 13 = 2.8.
+    // The node has a quarter of a share, and all shares add up to 3.25: 36 / 13 = 2.8.
     let thrice = primaries(&world, two);
     assert!((2..=3).contains(&thrice), "{thrice}");
     assert_eq!(members(&world), before, "no data moved");
-    // Neither a new leader nor the passing of time causes a new plan before the outages are forgotten.
+    // Neither a new leader nor the passing of time causes a new plan before the outages are
+    // forgotten.
     world.change_leader(world.id("node-3"));
     world.run(Duration::from_secs(5));
     let plans = world.plans;
@@ -293,7 +295,7 @@ fn a_flapping_node_takes_over_fewer_primaries_in_a_failover() {
     world.processes.get_mut(&three).unwrap().up = false;
     world.run(Duration::from_secs(3));
     assert_eq!(world.state.node(three).unwrap().status, NodeStatus::Down);
-    // The node has an eighth of a share of 2.125 in total: 36 / 17 = 2.1.
+    // The node has an eighth of a share, and all shares add up to 2.125: 36 / 17 = 2.1.
     assert!(
         (2..=3).contains(&primaries(&world, two)),
         "{}",

@@ -1,4 +1,5 @@
-//! A cluster goes on from the state of one survivor after it has lost the majority of its voters for good.
+//! A cluster continues from the state of one survivor after it has permanently lost the quorum of
+//! its voters.
 
 use clusterkit_core::id::{LogIndex, RaftId};
 use clusterkit_core::time::UnixMillis;

@@ -7,7 +7,8 @@ use clusterkit_core::adjust::may_stop;
 use crate::cluster::Cluster;
 use crate::world::remove;
 
-/// The plan makes the halted node the primary of some partitions, which must not keep them from getting replicas.
+/// The plan makes the halted node the primary of some partitions. That must not keep those
+/// partitions from getting new replicas.
 #[test]
 fn a_new_node_gets_its_replicas_beside_a_halted_one() {
     let mut world = Cluster::settled(3, 3);

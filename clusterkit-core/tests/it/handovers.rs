@@ -1,4 +1,5 @@
-//! Planned changes of a primary wait until its work has ended, and never for a node that failed.
+//! A planned change of a primary waits until the primary has finished its in-flight work, but never
+//! waits for a node that has failed.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::world::{AT, World};
 
 const ZERO: PartitionId = PartitionId(0);
 
-/// Returns three nodes with one partition, whose primary is node 1. Planned changes wait for its work.
+/// Returns three nodes with one partition, whose primary is node 1. Planned changes wait for its
+/// work.
 fn patient() -> World {
     let mut world = World::placed(3, 1, &[1, 2, 3]);
     world.configure(ConfigChange {
@@ -72,7 +74,7 @@ fn rule_17_a_primary_keeps_its_role_and_its_epoch_until_its_work_has_ended() {
     assert_eq!(world.state.partition(ZERO).unwrap().epoch, epoch);
     let waits = unsettled(&world.state).unwrap();
     assert!(waits.contains("handover"), "{waits}");
-    // Only the present request counts.
+    // Only the primary's acknowledgement of the current request is valid.
     let late = answer(&mut world, 1, StageId(stage.0 - 1));
     assert_eq!(late.refused.len(), 1);
     let foreign = answer(&mut world, 2, stage);
@@ -102,7 +104,7 @@ fn another_successor_takes_over_if_the_first_one_fails_and_the_limit_stays() {
         (RaftId(3), first.asked_at)
     );
     assert_ne!(second.stage, first.stage);
-    // Without any successor, the primary goes on.
+    // Without any successor, the primary keeps its role.
     let stays = world.down(&[3]);
     assert!(told(&stays).contains(&(1, ChangeStage::Switched, Role::Primary)));
     assert_eq!((world.row(0)[0], open(&world)), (1, None));
@@ -162,7 +164,7 @@ fn a_move_switches_after_the_work_of_the_former_primary_has_ended() {
     let (successor, stage) = open(&world).unwrap();
     assert_eq!((world.row(0), successor), (vec![1, 2], 3));
     assert!(!world.state.can_switch(ZERO));
-    // Writes go on until then, and both joining nodes take them.
+    // Writes continue until the primary acknowledges, and both joining nodes receive them.
     world.write();
     answer(&mut world, 1, stage);
     assert_eq!((world.row(0), open(&world)), (vec![3, 4], None));
@@ -218,7 +220,7 @@ fn the_leader_ends_a_handover_after_its_deadline() {
     };
     let before = led(&world);
     assert!(before > 0);
-    // The program of node 2 never answers.
+    // The application of node 2 never acknowledges.
     world.slow = true;
     let at = world.wall();
     world

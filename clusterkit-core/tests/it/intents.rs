@@ -1,5 +1,5 @@
-//! Before an announced restart a node hands its primaries over. No data is copied, and the node gets
-//! its primaries back when it returns.
+//! Before an announced restart a node hands its primaries over. No data is copied, and the node
+//! gets its primaries back when it returns.
 
 use std::assert_matches;
 use std::time::Duration;
@@ -262,7 +262,7 @@ fn another_node_that_fails_during_an_announced_restart_is_repaired() {
 fn copies_planned_for_a_node_that_goes_down_are_made_by_other_nodes() {
     let mut world = Cluster::settled(5, 3);
     let two = world.id("node-2");
-    // Copies do not finish, so the plan stays in force.
+    // Copies do not finish, so the plan stays active.
     world.slow = true;
     let six = world.join("node-6");
     world.run(Duration::from_secs(2));

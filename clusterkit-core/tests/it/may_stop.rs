@@ -40,7 +40,8 @@ fn nodes_that_hold_the_last_live_copies_may_not_stop_together() {
     assert!(ask(&world, &[3], &[]).is_yes(), "its copies are behind");
     world.sync(3);
     assert!(ask(&world, &[1, 2], &[]).is_yes());
-    // Partitions without live copies are no reason against stopping nodes that hold none of them.
+    // A partition without live replicas is no reason against stopping nodes that have none of its
+    // replicas.
     world.down(&[1, 2, 3]);
     assert!(ask(&world, &[1, 4], &[]).is_yes());
 }
@@ -63,7 +64,7 @@ fn nodes_may_not_stop_if_too_few_copies_in_sync_would_be_left() {
         two.to_string(),
         "fewer than 2 live in-sync replicas would be left of 2 partitions (0, 1)"
     );
-    // Too few copies are in sync already: a node without copies in sync may still stop.
+    // Too few replicas are in sync already, but a node without in-sync replicas may still stop.
     world.down(&[2, 3]);
     assert!(ask(&world, &[3, 4], &[]).is_yes());
 }

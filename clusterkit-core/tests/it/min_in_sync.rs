@@ -1,4 +1,5 @@
-//! Partitions below `min_in_sync`: which replica replaces a lost one, how they are repaired, and what the status says.
+//! Partitions below `min_in_sync`: which replica replaces a lost one, how they are repaired, and
+//! what the status says.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::world::{AT, World, ids, join, remove, spec};
 
 const P: PartitionId = PartitionId(0);
 
-/// Returns five nodes with one partition on the first three, whose application enforces a `min_in_sync` of 2.
+/// Returns five nodes with one partition on the first three, whose application enforces a
+/// `min_in_sync` of 2.
 pub(crate) fn enforcing() -> World {
     let mut world = placed(5, 1, &[1, 2, 3]);
     world.configure(ConfigChange {
@@ -80,7 +82,7 @@ fn an_eligible_replica_takes_over_from_a_primary_that_is_down() {
         (2, &ids(&[1])[..])
     );
 
-    // The same holds for one that is catching up when the primary fails.
+    // The same holds for an eligible replica that is catching up when the primary fails.
     world.up(&[1]);
     world.down(&[2]);
     assert_eq!(world.row(0)[0], 1);
@@ -221,7 +223,8 @@ fn the_status_names_an_unhealthy_node_and_is_unavailable_if_it_must_stay_primary
     }
 }
 
-/// Returns five running nodes with a `min_in_sync` of 2, of which those in `dead` have just died.
+/// Returns a running cluster of five nodes with a `min_in_sync` of 2, in which the nodes `dead`
+/// have just died.
 fn cluster(repair_delay_ms: u64, dead: &[&str]) -> Cluster {
     let mut cluster = Cluster::with(ClusterConfig {
         partition_count: 36,

@@ -1,8 +1,10 @@
-//! An independent judge of the state machine: it simulates the data of every node and checks each command.
+//! An independent checker of the state machine: it simulates the data of every node and checks each
+//! command.
 //!
-//! [`Oracle`] uses only the information that a program has: the published rows name the nodes that get a
-//! write, and events tell when to copy and when to delete. It compares the copies that the state counts as in
-//! sync with the simulated disks. [`crate::world`] calls it for each command.
+//! [`Oracle`] uses only the information that an application has: the published rows name the nodes
+//! that get a write, and events tell when to copy and when to delete. It compares the replicas that
+//! the state counts as in sync with the simulated disks. [`crate::world`] calls it for each
+//! command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,13 +30,14 @@ pub(crate) struct Ask {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Oracle {
-    /// For each partition: the epoch of each write, and the mask of acknowledged writes that are not lost.
+    /// For each partition: the epoch of each write, and the mask of acknowledged writes that are
+    /// not lost.
     writes: BTreeMap<PartitionId, (Vec<Epoch>, u128)>,
     /// The mask of the writes that each node has.
     disks: BTreeMap<(RaftId, PartitionId), u128>,
     /// The newest open request for each copy.
     pub(crate) asked: BTreeMap<(RaftId, PartitionId), Ask>,
-    /// All requests for copies, used to test late answers.
+    /// All requests for copies, used to test late acknowledgements.
     pub(crate) history: Vec<(RaftId, PartitionId, StageId)>,
     /// The primary of each partition in each epoch.
     primaries: BTreeMap<(PartitionId, Epoch), RaftId>,
@@ -45,8 +48,8 @@ pub(crate) struct Oracle {
 }
 
 impl Oracle {
-    /// Writes once to every partition that has a primary. All nodes of the published write set get the write,
-    /// so it counts as acknowledged.
+    /// Writes once to every partition that has a primary. All nodes of the published write set get
+    /// the write, so it counts as acknowledged.
     pub(crate) fn write(&mut self, state: &ClusterState) {
         let topology = state.topology(RaftId::BOOTSTRAP);
         for (id, partition) in state.partitions_by_id() {
@@ -63,8 +66,8 @@ impl Oracle {
         }
     }
 
-    /// Copies partition `id` from the primary to `node`, as requested. Returns the stage to report, or `None` if
-    /// there is no request or no primary.
+    /// Copies partition `id` from the primary to `node`, as requested. Returns the stage to report,
+    /// or `None` if there is no request or no primary.
     pub(crate) fn copy(
         &mut self,
         state: &ClusterState,
@@ -147,8 +150,8 @@ impl Oracle {
         }
     }
 
-    /// Removes the data that a node lost according to `command`: all data, or the newer writes if the store was
-    /// replaced by an old copy.
+    /// Removes the data that a node lost according to `command`: all data, or the newer writes if
+    /// the store was replaced by an old copy.
     fn lose(&mut self, before: &ClusterState, command: &Command) {
         match command {
             Command::Announce { node, spec, .. } => {
@@ -178,7 +181,7 @@ impl Oracle {
         }
     }
 
-    /// Checks that an answer is accepted only for the newest request.
+    /// Checks that an acknowledgement is accepted only for the newest request.
     fn check_answers(&mut self, command: &Command, applied: &Applied) {
         let Command::Synced { node, stages, .. } = command else {
             return;
@@ -188,7 +191,7 @@ impl Oracle {
                 continue;
             }
             let ask = self.asked.remove(&(*node, *id)).map(|ask| ask.stage);
-            // A command may repeat the same answer.
+            // A command may repeat the same acknowledgement.
             let repeated = stages.iter().filter(|s| **s == (*id, *stage)).count() > 1;
             assert!(
                 ask == Some(*stage) || repeated,
@@ -417,8 +420,8 @@ fn check_told(
     }
 }
 
-/// Tells whether `command` reports a failure or departure of nodes. Only these commands may reduce the number of
-/// copies.
+/// Tells whether `command` reports a failure or departure of nodes. Only these commands may reduce
+/// the number of copies.
 fn takes_nodes_away(command: &Command) -> bool {
     matches!(
         command,

@@ -12,7 +12,7 @@ use clusterkit_core::time::UnixMillis;
 
 use crate::world::{AT, World};
 
-/// Computes a plan on the present state, as a leader does, and applies it.
+/// Computes a plan on the current state, as a leader does, and applies it.
 fn rebalance(world: &mut World) -> PlanRecord {
     let request = plan_request(&world.state, world.state.plan_basis(), AT).unwrap();
     let (placement, refuted) = request.compute(&MinimalMove::new()).unwrap();

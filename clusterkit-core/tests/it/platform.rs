@@ -242,7 +242,8 @@ fn when_all_stop_only_ephemeral_nodes_that_expect_a_successor_wait() {
             assert_eq!(step == Prestop::Stop, !(is_ephemeral && expects_successor));
         }
     }
-    // The requests of the others have expired, so these nodes were left running.
+    // The stop requests of the other nodes have expired, which means that those nodes were left
+    // running.
     world.run(STOP_REQUEST_TTL + Duration::from_secs(1));
     assert_matches!(step(&world, 1), Prestop::Reserve { .. });
 }

@@ -27,7 +27,8 @@ fn prefer(world: &mut Cluster, zones: &[&str]) {
     world.run(SETTLES);
 }
 
-/// Returns a cluster with a node for each letter, in the zone of that name. It prefers `b`, and then `c`.
+/// Returns a cluster with a node for each letter, in the zone of that name. It prefers `b`, and
+/// then `c`.
 fn in_zones(letters: &str, factor: u32) -> Cluster {
     let mut world = Cluster::settled(letters.len().try_into().unwrap(), factor);
     for (number, letter) in (1..).zip(letters.chars()) {

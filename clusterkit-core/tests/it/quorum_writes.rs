@@ -1,4 +1,5 @@
-//! Which nodes may be alone in having a write that a majority has acknowledged.
+//! Which nodes may be the only ones that still have a write that was acknowledged with
+//! `ack=quorum`.
 
 use clusterkit_core::command::Command;
 use clusterkit_core::config::{AckMode, ConfigChange, WritePolicy};
@@ -18,7 +19,8 @@ fn set_ack(world: &mut World, mode: AckMode) {
     });
 }
 
-/// Marks node 3 down so many seconds after the changes of `ack`.
+/// Sets `ack` to each of `modes`, and marks node 3 down `down_after_seconds` later. Returns whether
+/// that node may hold quorum writes.
 fn may_hold_quorum_writes(modes: &[AckMode], down_after_seconds: u64) -> bool {
     let mut world = World::placed(3, 4, &[1, 2, 3]);
     for mode in modes {

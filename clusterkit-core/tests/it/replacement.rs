@@ -1,4 +1,5 @@
-//! Dead members end without an operator: new nodes take their replicas, and the cluster forgets them.
+//! Dead members are replaced without an operator: new nodes take their replicas, and the cluster
+//! forgets them.
 
 use std::time::Duration;
 

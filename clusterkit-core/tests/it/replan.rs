@@ -66,9 +66,9 @@ fn a_node_that_joins_during_a_move_stops_only_the_copies_it_takes_over() {
     assert!(cluster.state.holds_anything(five));
 }
 
-/// After any `k` of the `N` moves of a plan, the minimum that is left is
-/// `N - k`. A cluster with a low limit of moves therefore copies no more than one that moves all at
-/// once, even with a new plan after every round.
+/// After any `k` of the `N` moves of a plan, the minimum number of remaining moves is `N - k`. A
+/// cluster with a low limit on concurrent moves therefore copies no more than a cluster that makes
+/// all moves at once, even with a new plan after every round.
 #[test]
 fn small_rounds_copy_no_more_than_one_large_one() {
     let moved = |moves_in_flight: u32, replan: bool| {
@@ -162,7 +162,7 @@ fn a_new_plan_keeps_the_copies_it_needs_and_cancels_the_others() {
     world.sync(5);
     world.switch();
     assert_eq!(world.row(0), [4, 5, 1]);
-    // 6 has not released its copy yet, nor have 2 and 3: all three are asked.
+    // Nodes 2, 3 and 6 have not released their replicas yet, so all three are asked to.
     assert_eq!(world.state.partitions()[0].leaving(), ids(&[2, 3, 6]));
     world.release();
     world.start_all();
@@ -250,7 +250,7 @@ enum Act {
     Kill(usize),
     Restart(usize),
     NewLeader,
-    /// Gives waiting answers: the first index and how many.
+    /// Sends pending acknowledgements: the index of the first one, and their number.
     Finish(usize, usize),
     Wait(u64),
 }

@@ -1,4 +1,4 @@
-//! Tests of tokens in the log, and of the decision who has a key.
+//! Tests of tokens in the log, and of the decision to whom a key belongs.
 
 use std::assert_matches;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::world::{World, activate, remove, spec};
 const NOW: UnixMillis = UnixMillis(1_000_000);
 const AUTHORITY: KeyId = KeyId::from_bytes([1; 32]);
 
-/// A cluster of one node with an authority.
+/// A cluster of one node with a CA.
 struct Secured(World);
 
 impl Secured {
@@ -136,7 +136,7 @@ fn a_node_joins_a_secured_cluster_only_with_a_valid_token() {
     );
     let member = cluster.join(1, Some(id), NOW).unwrap();
     assert_eq!(cluster.state().node(member).unwrap().token, Some(id));
-    // The answer was lost, so the node asks again.
+    // The response was lost, so the node retries.
     assert!(cluster.join(1, Some(id), NOW).is_ok());
     assert_eq!(
         refused(cluster.join(2, Some(id), NOW)),
@@ -307,7 +307,7 @@ fn replace(former: Option<u8>, new: u8) -> Command {
     }
 }
 
-/// Returns the authorities from which a node accepts a newer member.
+/// Returns the CAs from which a node accepts the certificate of a newer member.
 fn trusted(cluster: &Secured, learned: &[KeyId]) -> Vec<u8> {
     let later = RaftId(cluster.state().applied().0 + 1);
     let claim = Claim {
@@ -339,7 +339,7 @@ fn a_former_authority_counts_until_it_is_dropped() {
     let mut cluster = Secured::new();
     cluster.apply(replace(Some(1), 2)).unwrap();
     assert_eq!(trusted(&cluster, &[]), [1, 2]);
-    // The answer was lost, so the node asks again.
+    // The response was lost, so the node retries.
     cluster.apply(replace(Some(1), 2)).unwrap();
     let refused = cluster.apply(replace(Some(2), 3)).unwrap_err();
     let until = UnixMillis(NOW.0 + 10);

@@ -30,7 +30,8 @@ fn mark(world: &mut World, node: u64) {
     });
 }
 
-/// Returns a cluster that bypasses a follower, and the row of its partition, which ends with that follower.
+/// Returns a cluster that bypasses a follower, and the row of its partition, which ends with that
+/// follower.
 fn bypassing() -> (World, [u64; 3]) {
     let mut world = enforcing();
     let row: [u64; 3] = world.row(0).try_into().unwrap();
@@ -195,7 +196,8 @@ fn a_majority_stays_in_sync_whatever_the_minimum_is() {
     assert!(world.state.slow_node().is_some() && world.behind(0).is_empty());
 }
 
-/// Returns after how many rounds the leader changes its mind, if the fsyncs of node 4 take so long.
+/// Returns after how many rounds the leader changes its verdict, if the fsyncs of node 4 take
+/// `fsync_ms`.
 fn rounds_until_verdict(
     world: &mut World,
     outliers: &mut OutlierDetector,

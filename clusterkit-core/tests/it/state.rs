@@ -1,5 +1,5 @@
-//! Scenario tests for the rules of the replicated state. Tests for fixed bugs are named after the symptom.
-//! Random and exhaustive histories are in `state_random.rs` and `state_exhaustive.rs`.
+//! Scenario tests for the rules of the replicated state. Tests for fixed bugs are named after the
+//! symptom. Random and exhaustive histories are in `state_random.rs` and `state_exhaustive.rs`.
 
 use std::assert_matches;
 
@@ -162,7 +162,8 @@ fn rule_09_a_returning_node_gets_a_verdict_for_each_partition() {
     let mut world = World::formed(4, 4, 3);
     world.plan(&[(0, &[2]), (1, &[4, 2]), (2, &[4]), (3, &[1, 2, 3])]);
     world.write();
-    // Node 2 joins partition 2. Partition 3 is lost, and goes on from a newer copy than that of node 2.
+    // Node 2 joins partition 2. Partition 3 is lost, and continues from a replica that is newer
+    // than the replica on node 2.
     world.start(&[(0, &[2]), (1, &[4, 2]), (2, &[4, 2]), (3, &[1, 2, 3])]);
     world.down(&[2]);
     world.revert();

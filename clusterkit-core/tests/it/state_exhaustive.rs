@@ -1,5 +1,5 @@
-//! Applies every short sequence of commands to a small cluster: three nodes, one or two partitions, and a
-//! reduced set of commands. [`crate::world`] checks the state after each command.
+//! Applies every short sequence of commands to a small cluster: three nodes, one or two partitions,
+//! and a reduced set of commands. [`crate::world`] checks the state after each command.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -87,8 +87,8 @@ fn make(world: &mut World, next: Move) {
     drop(world.apply(command));
 }
 
-/// Applies every sequence of up to `length` moves to `world`. A move that changes nothing ends its branch,
-/// because shorter sequences cover the rest. Returns the number of sequences.
+/// Applies every sequence of up to `length` moves to `world`. A move that changes nothing ends its
+/// branch, because shorter sequences cover the rest. Returns the number of sequences.
 fn walk(world: &World, length: usize, path: &mut Vec<Move>) -> u64 {
     let mut count = 1;
     if length == 0 {

@@ -1,5 +1,5 @@
-//! A plan leads from the present rows to its target rows: with random rows, in parts, with cancelled moves, and
-//! after a node failed.
+//! A plan leads from the current rows to its target rows: with random rows, in parts, with
+//! cancelled moves, and after a node failed.
 
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{PartitionId, RaftId};
@@ -45,7 +45,8 @@ fn assert_reached(world: &World, wanted: &[Vec<u64>]) {
     assert!(world.state.plan().is_none());
 }
 
-/// Runs the plan in force until its moves are done. The partitions in the bit mask `first` start first.
+/// Runs the active plan until its moves are done. The partitions in the bit mask `first` start
+/// first.
 fn execute_plan(world: &mut World, first: u8) {
     for round in 0..4 {
         let Some(plan) = world.state.plan() else {
@@ -146,7 +147,8 @@ proptest! {
     }
 }
 
-/// Otherwise a new write would be deleted together with the earlier replica.
+/// If such a node served before it had deleted its earlier replica, a new write would be deleted
+/// together with that replica.
 #[test]
 fn a_lost_partition_is_placed_on_nodes_that_have_deleted_their_earlier_copy() {
     let mut world = World::placed(3, 1, &[1]);

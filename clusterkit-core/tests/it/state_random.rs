@@ -1,6 +1,6 @@
-//! Random histories: valid and invalid commands for up to six nodes and eight partitions. [`crate::world`]
-//! checks each step. A second state applies the same commands, is serialized and read back at times, and must
-//! stay equal.
+//! Random histories: valid and invalid commands for up to six nodes and eight partitions.
+//! [`crate::world`] checks each step. A second state applies the same commands, is serialized and
+//! read back at times, and must stay equal.
 
 use clusterkit_core::command::{Command, Expected, MoveStart, Rejected};
 use clusterkit_core::config::ConfigChange;
@@ -26,10 +26,11 @@ use crate::world::{
 const NODES: u64 = 6;
 const PARTITIONS: u32 = 8;
 
-/// One step of a history. Its meaning depends on the present state.
+/// One step of a history. Its meaning depends on the current state.
 type Step = [u8; 4];
 
-/// Returns the internal id selected by `pick`: mostly a member, sometimes a former member or an unknown id.
+/// Returns the internal id selected by `pick`: mostly a member, sometimes a former member or an
+/// unknown id.
 fn node(world: &World, pick: u8) -> u64 {
     let members: Vec<u64> = world.state.nodes().map(|node| node.raft_id.0).collect();
     match members.len() {
@@ -115,7 +116,8 @@ fn announce(world: &World, [_, a, b, c]: Step) -> Option<Command> {
             50..=59 => spec.address = crate::world::spec(u64::from(c % 6) + 1).address,
             60..=69 => spec.name = "another name".into(),
             70..=129 => {
-                // An unknown store, the known one, an old copy of it, or another one.
+                // The store is unknown, or it is the known store, an old copy of that store, or a
+                // different store.
                 let known = spec.store.map_or([1; 16], |store| *store.id.as_bytes());
                 let id = if b < 80 { [c; 16] } else { known };
                 let since = if b < 100 { spec.incarnation.count } else { 1 };
@@ -128,7 +130,7 @@ fn announce(world: &World, [_, a, b, c]: Step) -> Option<Command> {
     Some(command)
 }
 
-/// Returns the stop or goodbye of a process, mostly of the present process of its node.
+/// Returns the stop or goodbye of a process, which is usually the current process of its node.
 fn stopping(world: &World, [a, b, c]: [u8; 3]) -> Command {
     let node = RaftId(node(world, b));
     let present = world.state.node(node).map(|node| node.incarnation);
@@ -151,7 +153,8 @@ fn stopping(world: &World, [a, b, c]: [u8; 3]) -> Command {
     }
 }
 
-/// Returns a join of a new node, of a node that repeats its join, or of a node whose disk was wiped.
+/// Returns a join of a new node, of a node that repeats its join, or of a node whose disk was
+/// wiped.
 fn joining(world: &World, [_, a, b, c]: Step) -> Command {
     let number = u64::from(a) % NODES + 1;
     let mut node = spec(number);
@@ -274,7 +277,7 @@ fn step(world: &mut World, step: Step) {
         }),
         24 | 25 => return settle(world, b),
         26 => {
-            // A late answer about a closed stage.
+            // A late acknowledgement for a closed stage.
             let late = world.oracle.history.get(usize::from(a)).copied();
             late.and_then(|(node, id, stage)| {
                 let open = world.oracle.asked.get(&(node, id));

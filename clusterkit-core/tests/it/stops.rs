@@ -14,7 +14,7 @@ use clusterkit_core::placement::MinimalMove;
 
 use crate::cluster::Cluster;
 
-/// Returns the stop and goodbye commands of the present process of `node`.
+/// Returns the stop and goodbye commands of the current process of `node`.
 fn stop_commands(world: &Cluster, node: RaftId) -> [Command; 2] {
     let incarnation = world.state.node(node).unwrap().incarnation;
     let at = world.wall();
@@ -173,7 +173,8 @@ fn rule_16_min_in_sync_does_not_shorten_the_repair_delay_of_stopped_nodes() {
 fn rule_16_no_node_waits_for_a_successor_when_all_nodes_stop() {
     let mut world = Cluster::settled(3, 3);
     let nodes = ["node-2", "node-3", "node-1"].map(|name| world.id(name));
-    // All nodes stop at the same time. Each hands over to nodes that have not announced their stop yet.
+    // All nodes stop at the same time. Each hands over to nodes that have not announced their stop
+    // yet.
     for node in nodes {
         let [stop, _] = stop_commands(&world, node);
         world.apply(&stop).unwrap();

@@ -1,5 +1,5 @@
-//! Nodes with an intact data directory and a lost store, an old copy of the store, or a damaged partition.
-//! [`crate::oracle`] checks the data of the nodes after each step.
+//! Nodes with an intact data directory and a lost store, an old copy of the store, or a damaged
+//! partition. [`crate::oracle`] checks the data of the nodes after each step.
 
 use std::assert_matches;
 
@@ -21,7 +21,8 @@ pub(crate) enum Found {
     Nothing,
 }
 
-/// Returns a cluster whose partitions have the members `row`, and whose nodes have announced their stores.
+/// Returns a cluster whose partitions have the members `row`, and whose nodes have announced their
+/// stores.
 pub(crate) fn placed(nodes: u64, partitions: u32, row: &[u64]) -> World {
     let mut world = World::placed(nodes, partitions, row);
     for node in 1..=nodes {
@@ -154,8 +155,8 @@ fn when_all_stores_are_lost_an_old_copy_is_preferred_to_an_empty_one() {
     }
 }
 
-/// Returns a report from `by` that the copy of the first partition on `node` is lost. Uses the present epoch
-/// unless `epoch` is given.
+/// Returns a report from `by` that the replica of the first partition on `node` is lost. Uses the
+/// current epoch unless `epoch` is given.
 fn report(world: &World, by: u64, node: u64, epoch: Option<Epoch>) -> Command {
     let current = world.state.partition(P).unwrap().epoch;
     Command::Lagging {
@@ -220,7 +221,7 @@ fn rule_19_a_copy_that_its_primary_does_not_reach_is_behind_but_not_below_the_mi
         }
         command
     };
-    // Only the primary may say so, and not about itself.
+    // Only the primary may report a replica as unreachable, and it may not report itself.
     for (by, node) in [(others[0], others[1]), (primary, primary)] {
         let command = unreached(&world, by, node);
         world.ok(command);

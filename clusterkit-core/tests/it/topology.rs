@@ -1,4 +1,5 @@
-//! Tests of the published topology: its answers, its validation, and that lookups do not allocate.
+//! Tests of the published topology: the results of its lookups, its validation, and that lookups do
+//! not allocate.
 
 use std::assert_matches;
 use std::hint::black_box;

@@ -1,5 +1,5 @@
-//! [`World`]: a cluster state under test. [`World::apply`] applies each command and checks the state
-//! afterwards.
+//! [`World`]: a cluster state under test. [`World::apply`] applies each command and checks the
+//! state afterwards.
 //!
 //! [`crate::oracle`] checks the data of the nodes.
 
@@ -236,7 +236,8 @@ impl World {
         self.ok(command)
     }
 
-    /// Returns the members of a partition: the primary first (0 if there is none), then the replicas.
+    /// Returns the members of a partition: the primary first (0 if there is none), then the
+    /// replicas.
     pub(crate) fn row(&self, partition: u32) -> Vec<u64> {
         let partition = self.state.partition(PartitionId(partition)).unwrap();
         let primary = partition.primary.map_or(0, |node| node.0);

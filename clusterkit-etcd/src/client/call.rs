@@ -1,4 +1,5 @@
-//! [`Call`]: one gRPC call to etcd on an open connection, and the [`Watch`] that one of them returns.
+//! [`Call`]: one gRPC call to etcd on an open connection, and the [`Watch`] that one of them
+//! returns.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -18,10 +19,11 @@ use super::messages::{
 };
 use super::{Connection, Credentials, ErrorKind, EtcdError};
 
-/// The largest response.
+/// The maximum size of a response.
 const RESPONSE_MAX_BYTES: usize = 256 << 20;
 
-/// The result of a login. There is none without credentials, or while etcd has authentication disabled.
+/// The auth token from a login. `None` without credentials, or while etcd has authentication
+/// disabled.
 pub(super) type Token = Option<AsciiMetadataValue>;
 
 /// What one gRPC call needs.
@@ -30,7 +32,7 @@ pub(super) struct Call {
     pub(super) url: String,
     pub(super) connection: Arc<Connection>,
     pub(super) token: Token,
-    /// The response of any other etcd cluster is an error.
+    /// The expected etcd cluster. A response from any other etcd cluster is an error.
     pub(super) etcd: Option<EtcdId>,
 }
 
@@ -43,7 +45,8 @@ impl Call {
 
     pub(super) async fn watch(self, create: WatchCreateRequest) -> Result<Watch, EtcdError> {
         let create_request = Some(create);
-        // etcd's gRPC proxy ends a watch with the stream of requests, so that stays open until the watch is dropped.
+        // etcd's gRPC proxy ends a watch when its request stream ends, so the stream stays open
+        // until the watch is dropped.
         let (open, dropped) = oneshot::channel();
         let requests = stream::iter([WatchRequest { create_request }])
             .chain(stream::once(dropped).filter_map(|request| ready(request.ok())));
@@ -74,7 +77,8 @@ impl Call {
                 token.set_sensitive(true);
                 Ok(Some(token))
             }
-            // So nodes can get their password before the operator enables authentication.
+            // This is not an error, so that nodes can be given their password before the operator
+            // enables authentication.
             Err(error) if error.to_string().contains("authentication is not enabled") => Ok(None),
             Err(error) => Err(error),
         }
@@ -92,7 +96,8 @@ impl Call {
         }
     }
 
-    /// Records and checks which etcd cluster has responded. A gRPC proxy can change that within a connection.
+    /// Records and checks which etcd cluster has responded. A gRPC proxy can change that within a
+    /// connection.
     fn note(&self, header: Option<ResponseHeader>) -> Result<(), EtcdError> {
         let found = header.and_then(ResponseHeader::etcd);
         if let Some(found) = found {
@@ -104,7 +109,8 @@ impl Call {
     fn prepare<M>(&self, message: M) -> (Grpc<Http2Connection>, Request<M>) {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
-        // Without it, a member that has lost its quorum keeps requests waiting, and watches silent.
+        // Without this header, an etcd member that has lost its quorum leaves requests waiting and
+        // watches silent.
         metadata.insert("hasleader", AsciiMetadataValue::from_static("true"));
         if let Some(token) = &self.token {
             metadata.insert("token", token.clone());
@@ -127,7 +133,8 @@ impl Call {
     }
 }
 
-/// An open watch. It keeps its connection open. On a frozen member it stays silent, so the caller must poll too.
+/// An open watch, which keeps its connection open. A watch on a frozen etcd member stays silent, so
+/// the caller must also poll.
 pub(crate) struct Watch {
     responses: Streaming<WatchResponse>,
     _requests: oneshot::Sender<WatchRequest>,
@@ -135,8 +142,8 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Returns the changed keys of the next response: whole revisions, in order, or none. After an error, the watch has
-    /// ended.
+    /// Returns the changed keys of the next response. They cover whole revisions, in order, and the
+    /// list may be empty. After an error, the watch has ended.
     ///
     /// # Cancel safety
     /// Nothing is lost when the future is dropped.

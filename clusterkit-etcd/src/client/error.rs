@@ -6,8 +6,8 @@ use tonic::{Code, Status};
 
 use super::messages::EtcdId;
 
-/// A failed request to one endpoint. Unless the kind says that nothing was sent, a write has an unknown outcome: a
-/// full etcd even applies some writes that it refuses.
+/// A failed request to one endpoint. Unless the kind says that nothing was sent, a write has an
+/// unknown outcome: a full etcd even applies some writes that it refuses.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("etcd at {endpoint} {}: {cause}", .kind.phrase())]
 pub(crate) struct EtcdError {
@@ -23,7 +23,7 @@ pub(crate) enum ErrorKind {
     Unreachable,
     /// A timeout, a broken connection, or a member without a leader. Another endpoint may work.
     Unavailable,
-    /// The login has not ended yet, and continues. Nothing was sent.
+    /// The login is still in progress. Nothing was sent.
     LoggingIn,
     /// The endpoint belongs to this other etcd cluster. Nothing was sent to the expected one.
     OtherCluster(EtcdId),
@@ -41,7 +41,7 @@ pub(crate) enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// Returns whether another member of etcd may do better.
+    /// Returns whether the request may succeed on another member of etcd.
     pub(crate) const fn is_of_member(self) -> bool {
         matches!(
             self,
@@ -64,14 +64,15 @@ impl ErrorKind {
         }
     }
 
-    /// Classifies by the message, as etcd's own client does: many errors share a status code, and a cancelled watch has
-    /// none.
+    /// Classifies by the message, as etcd's own client does: many errors share a status code, and a
+    /// cancelled watch has none.
     fn of_message(message: &str) -> Option<Self> {
         const MESSAGES: &[(&str, ErrorKind)] = &[
             ("authentication failed", ErrorKind::Authentication),
             ("invalid auth token", ErrorKind::Authentication),
             ("user name is empty", ErrorKind::Authentication),
-            // The revision of the users and roles, which a token contains. The wording depends on the version.
+            // The token contains an outdated revision of etcd's users and roles. The wording
+            // depends on etcd's version.
             (" is old", ErrorKind::Authentication),
             ("permission denied", ErrorKind::Permission),
             ("database space exceeded", ErrorKind::NoSpace),

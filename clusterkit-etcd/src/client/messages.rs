@@ -1,4 +1,5 @@
-//! The messages of etcd's v3 API that this crate uses, declared by hand so that no build needs `protoc`.
+//! The messages of etcd's v3 API that this crate uses, declared by hand so that no build needs
+//! `protoc`.
 //!
 //! Names and tags are those of etcd's `rpc.proto` and `kv.proto`. Unused fields are left out.
 #![cfg_attr(
@@ -40,7 +41,8 @@ impl ResponseHeader {
     }
 }
 
-/// etcd's own cluster id. It is a hash of the first members' peer URLs and of `--initial-cluster-token`.
+/// etcd's own cluster id. It is a hash of the first members' peer URLs and of
+/// `--initial-cluster-token`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EtcdId(NonZeroU64);
 
@@ -118,7 +120,8 @@ impl TxnResponse {
     }
 }
 
-/// A condition of a transaction. A missing key has version and revisions 0, and fails every comparison of its value.
+/// A condition of a transaction. A missing key has version and revisions 0, and fails every
+/// comparison of its value.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Compare {
     #[prost(enumeration = "CompareResult", tag = "1")]
@@ -237,7 +240,8 @@ impl RangeRequest {
         }
     }
 
-    /// Selects the first `limit` keys that were written at `revision` or later, in the order of their revisions.
+    /// Selects the first `limit` keys that were written at `revision` or later, in the order of
+    /// their revisions.
     pub(crate) fn since(self, revision: i64, limit: i64) -> Self {
         const ASCEND: i32 = 1;
         const MOD: i32 = 3;
@@ -270,7 +274,7 @@ pub(crate) struct DeleteRangeRequest {
 }
 
 impl DeleteRangeRequest {
-    /// Returns the request for the keys from `start` up to, but without, `end`.
+    /// Returns the request for the keys from `start` up to, but not including, `end`.
     pub(crate) fn between(start: &str, end: &str) -> Self {
         Self {
             key: bytes(start),
@@ -371,7 +375,7 @@ pub(super) struct WatchResponse {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Event {
-    /// After a delete, its version is 0.
+    /// The changed key. After a delete, its version is 0.
     #[prost(message, optional, tag = "2")]
     pub(super) kv: Option<KeyValue>,
 }

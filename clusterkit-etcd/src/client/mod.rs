@@ -1,7 +1,8 @@
-//! [`EtcdClient`]: transactions and watches over etcd's gRPC API, with one connection for each endpoint.
+//! [`EtcdClient`]: transactions and watches over etcd's gRPC API, with one connection for each
+//! endpoint.
 //!
-//! The client connects and authenticates on demand. It never chooses another endpoint by itself: only the caller knows
-//! whether a request may be repeated. `options.rs` builds it.
+//! The client connects and authenticates on demand. It never chooses another endpoint by itself:
+//! only the caller knows whether a request may be repeated. `options.rs` builds it.
 
 mod call;
 mod error;
@@ -31,11 +32,12 @@ use setup::Setup;
 /// The timeout of DNS, TCP, TLS and the HTTP/2 handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Beside a slow connection attempt, another one begins after this long, and gets this long. TCP repeats a lost `SYN`
-/// ever more rarely, and would notice late that a network partition has ended.
+/// While a connection attempt is slow, further attempts start in parallel. Each starts after this
+/// delay, and has this duration as its timeout. TCP retransmits a lost `SYN` with exponential
+/// backoff, and would be late to notice that a network partition has ended.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest backoff between two connections. It adds to an outage of etcd.
+/// The longest backoff between two connection attempts. It adds to the duration of an etcd outage.
 const CONNECT_BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// The timeout of a login. etcd computes a bcrypt hash, whose cost its operator chooses.
@@ -44,7 +46,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest backoff between two logins.
 const LOGIN_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
-/// A client of one etcd cluster. An endpoint is named by its position.
+/// A client of one etcd cluster. An endpoint is identified by its index in the list of endpoints.
 pub(crate) struct EtcdClient {
     endpoints: Vec<Endpoint>,
     current: AtomicUsize,
@@ -111,7 +113,7 @@ impl Connection {
 }
 
 impl EtcdClient {
-    /// Returns a client of at least one endpoint.
+    /// Creates a client. `endpoints` must not be empty.
     pub(crate) fn new(
         endpoints: Vec<Endpoint>,
         network: Arc<dyn Network>,
@@ -135,16 +137,19 @@ impl EtcdClient {
         self.current.load(Ordering::Relaxed)
     }
 
-    /// Makes the endpoint after `failed` the current one, unless another caller has left `failed` already.
+    /// Makes the endpoint after `failed` the current one, unless another caller has already failed
+    /// over from `failed`.
     pub(crate) fn fail_over(&self, failed: usize) {
         let next = (failed + 1) % self.endpoints.len();
         let order = Ordering::Relaxed;
         let _ = self.current.compare_exchange(failed, next, order, order);
     }
 
-    /// Sends a transaction to the endpoint `at`. With `etcd`, it is sent to no other etcd cluster.
+    /// Sends a transaction to the endpoint `at`. If `etcd` is given, the transaction is sent only
+    /// to that etcd cluster.
     ///
-    /// It waits for `within` for the connection and the login, which continue afterwards, and as long for the response.
+    /// The call waits up to `within` for the connection and the login, which continue in the
+    /// background after a timeout. It then waits up to `within` again for the response.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -165,8 +170,8 @@ impl EtcdClient {
         self.request(at, etcd, within, send).await
     }
 
-    /// Opens a watch as [`txn`](Self::txn) sends a transaction, and waits until etcd has created it. The watch outlives
-    /// its token.
+    /// Opens a watch, with the same arguments and timeouts as [`txn`](Self::txn), and waits until
+    /// etcd has created it. The watch stays open after its token expires.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -178,7 +183,8 @@ impl EtcdClient {
         within: Duration,
     ) -> Result<Watch, EtcdError> {
         let send = |call: Call| async {
-            // etcd 3.4 cancels a watch with an expired token as if a permission were missing.
+            // etcd 3.4 cancels a watch with an expired token as if a permission were missing, so an
+            // empty transaction checks the token first.
             if call.token.is_some() {
                 call.clone().txn(TxnRequest::default()).await?;
             }
@@ -187,14 +193,16 @@ impl EtcdClient {
         self.request(at, etcd, within, send).await
     }
 
-    /// Waits for the connection to the endpoint `at` and for the login, until their own timeouts.
+    /// Waits for the connection to the endpoint `at` and for the login, limited only by their own
+    /// timeouts.
     pub(crate) async fn set_up(&self, at: usize) -> Result<(), EtcdError> {
         let endpoint = &self.endpoints[at];
         let connection = self.connection(endpoint).await?;
         self.login(endpoint, &connection).await.map(drop)
     }
 
-    /// Runs `send` on a connection to the endpoint `at`, and once more with a new token if etcd rejects the token.
+    /// Runs `send` on a connection to the endpoint `at`, and once more with a new token if etcd
+    /// rejects the token.
     async fn request<T, F: Future<Output = Result<T, EtcdError>>>(
         &self,
         at: usize,
@@ -234,8 +242,9 @@ impl EtcdClient {
             }
         };
         let result: Result<T, EtcdError> = Box::pin(attempts).await;
-        // Behind a load balancer or a name, only a new connection reaches another member. And one whose packets are
-        // dropped would stay open for many minutes.
+        // The connection is discarded because, behind a load balancer or a DNS name, only a new
+        // connection reaches another member. Also, a connection whose packets are dropped would
+        // stay open for many minutes.
         if result
             .as_ref()
             .is_err_and(|error| error.kind.is_of_member())

@@ -1,7 +1,8 @@
 //! [`Setup`]: a connection or a login, which is expensive to make and shared by all requests.
 //!
-//! It is made in a task of its own. A request that stops waiting does not cancel it, so a set-up that takes longer than
-//! any request still ends, and is not repeated meanwhile.
+//! The value is made in its own task. A request that stops waiting does not cancel that task, so a
+//! set-up that takes longer than any request's timeout still finishes, and is not repeated
+//! meanwhile.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,17 +15,19 @@ use tokio::time::Instant;
 
 use super::{ErrorKind, EtcdError};
 
-/// After a failure, no attempt begins for this long, or for as long as the failed one took. Further failures double
-/// that twice.
+/// The backoff after a failed attempt, unless the attempt itself took longer: its duration is then
+/// the backoff. Further failures double the backoff, at most twice.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The same after a rejected password. Each attempt costs etcd a bcrypt hash.
+/// The backoff after a rejected password. Each attempt costs etcd a bcrypt hash.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How many values in a row may be discarded at once. From then on, each is kept twice as long as the one before.
+/// How many values in a row may be discarded without delay. After that, each value is kept twice as
+/// long as the one before.
 const DISCARD_BURST: u32 = 4;
 
-/// A value that has lasted this much longer than it had to was useful, and allows another burst.
+/// A value that has lasted this much longer than its minimum time counts as useful, and allows
+/// another burst of discards.
 const USEFUL_AFTER: Duration = Duration::from_secs(2);
 
 /// A value that is made on demand, with a backoff when that fails or the value does not work.
@@ -61,8 +64,8 @@ impl<T: Send + Sync + 'static> Setup<T> {
         }
     }
 
-    /// Returns the value for the endpoint `url`. Runs `make` if there is none, or if it `is_broken`. During a backoff,
-    /// returns the last error.
+    /// Returns the value for the endpoint `url`. Runs `make` if there is no value, or if
+    /// `is_broken` holds for it. During a backoff, returns the last error.
     ///
     /// # Cancel safety
     /// The attempt continues when the future is dropped.
@@ -124,8 +127,8 @@ impl<T: Send + Sync + 'static> Setup<T> {
         })
     }
 
-    /// Discards `value`, which does not work, unless too many have been discarded lately. Returns whether
-    /// [`get`](Self::get) has another one now.
+    /// Discards `value`, which does not work, unless too many values have been discarded lately.
+    /// Returns whether [`get`](Self::get) will now return a different value.
     pub(super) fn discard(&self, value: &Arc<T>) -> bool {
         let mut state = self.lock();
         let now = clock::now();
@@ -167,8 +170,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Requests the value every 100 ms for a virtual minute, and discards it. Making it takes `takes`. Returns the
-    /// number of attempts, and of values.
+    /// Requests the value every 100 ms for a virtual minute, and discards it each time. `takes` is
+    /// the duration of one attempt. Returns the number of attempts and the number of values.
     async fn demand(takes: Duration, failure: Option<ErrorKind>) -> (u32, u32) {
         let setup = Setup::new(SECOND * 8);
         let attempts = Cell::new(0);

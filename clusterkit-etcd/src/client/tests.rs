@@ -52,7 +52,7 @@ async fn errors_are_classified_and_name_the_endpoint() {
     server.pause(0).unwrap();
     let empty = TxnRequest::default();
     let brief = Duration::from_millis(50);
-    // The connection is given up after a timeout, and a frozen member accepts no other.
+    // The connection is discarded after a timeout, and a frozen member accepts no new connection.
     for kind in [ErrorKind::Unavailable, ErrorKind::Unreachable] {
         assert_eq!(
             client.txn(0, None, &empty, brief).await.unwrap_err().kind,

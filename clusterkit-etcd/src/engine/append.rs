@@ -1,7 +1,9 @@
-//! Appends a command to the log at most once, and waits for what is committed. `follow.rs` applies the entries.
+//! Appends a command to the log at most once, and waits for what is committed. `follow.rs` applies
+//! the entries.
 //!
-//! Each proposal has its own key, so proposers do not conflict, and a repeated transaction finds its own entry. A
-//! request that etcd receives after that entry was trimmed fails the comparison of `root`.
+//! Each proposal has its own key, so proposers do not conflict, and a repeated transaction finds
+//! its own entry. If etcd receives the repeated transaction after that entry was trimmed, the
+//! comparison of `root` fails.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,10 +19,11 @@ use super::shared::Shared;
 use crate::client::EtcdError;
 use crate::client::messages::{Compare, CompareResult, RequestOp, Target, TxnRequest};
 
-/// A larger command becomes a blob, which bounds the size of a page of entries.
+/// The largest command that is stored inline. A larger command is stored as a blob, which bounds
+/// the size of a page of entries.
 const INLINE_MAX_BYTES: usize = 32 << 10;
 
-/// For how many leases a leader waits before it marks most members down.
+/// How long a leader waits before it marks most members down, in lease durations.
 const COMPLAINT_LEASES: u32 = 2;
 
 /// Makes an append depend on the `leader` record. If a comparison fails, the error is `NotLeading`.
@@ -28,7 +31,7 @@ const COMPLAINT_LEASES: u32 = 2;
 pub(super) struct Fence {
     term: u64,
     pub(super) compare: Vec<Compare>,
-    /// Executed together with the append.
+    /// Operations that are executed in the same transaction as the append.
     pub(super) also: Vec<RequestOp>,
 }
 
@@ -42,7 +45,8 @@ impl Fence {
     }
 }
 
-/// Commits `command`, and returns the result of applying it here. The view shows it by then.
+/// Commits `command`, and returns the result of applying it on this node. When this returns, the
+/// published view includes the command.
 pub(super) async fn append(
     shared: &Shared,
     command: &Command,
@@ -64,10 +68,12 @@ pub(super) async fn append(
     outcome.map_err(ProposeError::Rejected)
 }
 
-/// The round of one proposal of the leader. Dropping it ends the round, unless the outcome is known.
+/// The round of one proposal of the leader. Dropping it ends the round, unless the outcome is
+/// known.
 ///
-/// As in a Raft log, a proposal with an unknown outcome must not commit after a later one: a late `MarkDown` would hit a
-/// node that has returned since. So an entry of a later round fences those of earlier rounds.
+/// As in a Raft log, a proposal with an unknown outcome must not commit after a later proposal: a
+/// late `MarkDown` would hit a node that has returned since. So an entry of a later round fences
+/// off the proposals of earlier rounds.
 pub(super) struct Round<'a> {
     pub(super) number: u64,
     pub(super) is_outcome_known: bool,
@@ -92,7 +98,8 @@ impl Drop for Round<'_> {
     }
 }
 
-/// Commits `command` only while this process is the leader of `term`, and no [`Round`] after `round` has an entry.
+/// Commits `command` only while this process is the leader of `term`, and no [`Round`] after
+/// `round` has an entry.
 pub(super) async fn append_as_leader(
     shared: &Shared,
     term: u64,
@@ -120,8 +127,8 @@ pub(super) async fn append_as_leader(
 
 /// Delays a `command` that marks most members down, unless `term` ends first.
 ///
-/// This leader may be the one that is cut off. If the others' complaints arrived after the command, all in-sync replicas
-/// would be on a node that nobody reaches.
+/// It may be this leader that is cut off. If the complaints of the other members arrived after the
+/// command, all in-sync replicas would be on a node that nobody can reach.
 async fn await_complaints(shared: &Shared, term: u64, command: &Command) {
     let Command::MarkDown { nodes, .. } = command else {
         return;
@@ -138,7 +145,7 @@ async fn await_complaints(shared: &Shared, term: u64, command: &Command) {
     }
 }
 
-/// Writes the entry `id`, in as many segments as it takes.
+/// Writes the entry `id`, and retries in the new segment whenever the log has moved on to one.
 async fn commit(
     shared: &Shared,
     id: &str,
@@ -187,7 +194,8 @@ async fn commit(
             if response.succeeded || !response.kvs(0).is_empty() {
                 return Ok(());
             }
-            // No comparison that has failed ever holds again, so no earlier attempt can commit from now on.
+            // A comparison that has failed never holds again, so no earlier attempt can commit from
+            // now on.
             let current = response.kvs(1).first();
             let current = current.and_then(|stored| Stored::<Root>::parse(stored).ok());
             let last = response
@@ -214,7 +222,8 @@ async fn commit(
     Err(shared.behind())
 }
 
-/// Returns whether `current` directly follows `root`, and so still has all entries that were written under it.
+/// Returns whether `current` directly follows `root`, so that the log still has all entries that
+/// were written under `root`.
 fn keeps(current: &Root, root: &Root) -> bool {
     (current.cluster, current.generation, current.segment)
         == (root.cluster, root.generation, root.segment + 1)
@@ -226,7 +235,8 @@ pub(super) async fn read_barrier(shared: &Shared) -> Result<(), ProposeError> {
     let deadline = clock::now() + RETRY_TIMEOUT;
     while clock::now() < deadline {
         let known = shared.running().await?;
-        // Not a mere read: in some versions of etcd, a member that was paused can serve a stale one.
+        // The delete sends this transaction through etcd's log. In some versions of etcd, a member
+        // that was paused can serve a plain read with stale data.
         let txn = TxnRequest {
             compare: shared.guard(&known),
             success: vec![RequestOp::get(&keys.head), RequestOp::delete(&keys.barrier)],
@@ -235,7 +245,7 @@ pub(super) async fn read_barrier(shared: &Shared) -> Result<(), ProposeError> {
         let response = match shared.link.send(&txn).await.result {
             Ok(response) => response,
             Err(error) => {
-                // Callers retry at once, and some errors are immediate.
+                // Sleep to avoid a busy loop: callers retry at once, and some errors are immediate.
                 tokio::time::sleep(shared.context.heartbeat).await;
                 return Err(unavailable(&error));
             }
@@ -259,7 +269,8 @@ pub(super) fn unavailable(error: &EtcdError) -> ProposeError {
     ProposeError::NoLeader { reason }
 }
 
-/// Returns the error for a transaction that would have changed the state.
+/// Returns the error for a failed transaction that would have changed the state, and whose outcome
+/// may be unknown.
 pub(super) fn failed(sent: &Sent, error: &EtcdError) -> ProposeError {
     let reason = error.to_string();
     if sent.is_uncertain {

@@ -1,6 +1,7 @@
 //! Blobs: snapshots and large commands, stored in chunks because etcd limits the size of a request.
 //!
-//! A blob is complete before anything refers to it. It is deleted with its segment, and so is an unfinished one.
+//! A blob is complete before anything refers to it. Blobs, including unfinished ones, are deleted
+//! with their segment.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -62,7 +63,7 @@ pub(super) async fn write(
     }))
 }
 
-/// Reads `blob` from `etcd`, where it must exist as long as `current` holds.
+/// Reads `blob` from `etcd`. The blob must exist there as long as the comparisons `current` hold.
 pub(super) async fn read(
     shared: &Shared,
     etcd: Option<EtcdId>,

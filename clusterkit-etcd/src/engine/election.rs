@@ -1,9 +1,11 @@
-//! Decides when a member claims the leadership, and when a leader gives it up. Sans-IO: time is an argument.
+//! Decides when a member claims the leadership, and when a leader gives it up. Sans-IO: time is an
+//! argument.
 //!
-//! A member whose lease is not renewed writes a suspicion to etcd. A leader that reaches etcd refutes it, as in SWIM:
-//! its next confirmation deletes all suspicions. A member whose suspicion stays claims the leadership. So a member that
-//! is only cut off from the leader cannot depose it. Safety rests on comparisons in etcd, never on these timers.
-//! `leadership.rs` is the driver.
+//! A member whose lease is not renewed writes a suspicion to etcd. A leader that reaches etcd
+//! refutes the suspicion, as in SWIM: its next confirmation deletes all suspicions. A member whose
+//! suspicion is not deleted claims the leadership. So a member that is only cut off from the leader
+//! cannot depose it. Safety rests on comparisons in etcd, never on these timers. `leadership.rs` is
+//! the driver.
 
 #[cfg(test)]
 mod tests;
@@ -14,10 +16,12 @@ use std::time::Duration;
 use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::time::Instant;
 
-/// A member that is not a standby waits for this many election timeouts, and a random part of a third as many.
+/// A member that is not a standby waits for this many election timeouts, plus a random jitter of up
+/// to a third of that time.
 const OBSERVER_TIMEOUTS: u32 = 10;
 
-/// The longest that a live leader needs to delete a suspicion after etcd has recovered, in election timeouts.
+/// The longest that a live leader needs to delete a suspicion after etcd has recovered, in election
+/// timeouts.
 const RECOVERY_TIMEOUTS: u32 = 3;
 
 /// The longest backoff between two suspicions.
@@ -32,10 +36,11 @@ pub(super) struct Election {
     /// The start of the timer: the last renewal, change of leader, or failed attempt.
     since: Instant,
     responded_at: Instant,
-    /// Added to the timeout, until a renewal or another leader.
+    /// A backoff that is added to the timeout, until the lease is renewed or the leader changes.
     backoff: Duration,
-    /// Whether this member gave way to complaints, and has heard no leader since. It calls none silent then, so
-    /// members that cannot reach each other do not pass the leadership round forever.
+    /// Whether this member gave up the leadership because of complaints, and has had no response
+    /// from a leader since. While this is set, it reports no leader as silent, so that members that
+    /// cannot reach each other do not pass the leadership round forever.
     has_yielded: bool,
     phase: Phase,
 }
@@ -59,7 +64,8 @@ enum Phase {
 pub(super) enum Incumbent {
     /// A process that may be alive.
     Other,
-    /// An earlier process of this member. It is alive if this one runs on a copy of its data directory.
+    /// An earlier process of this member. That process may still be alive, if the current process
+    /// runs on a copy of its data directory.
     Predecessor,
     /// No member, or a process that has ended or was removed.
     Vacant,
@@ -68,11 +74,11 @@ pub(super) enum Incumbent {
 /// What a member does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Nothing before this time.
+    /// Do nothing before this time.
     Wait(Instant),
-    /// Write the suspicion. `is_silent`: the leader has not responded at all.
+    /// Write the suspicion. `is_silent` means that the leader has not responded at all.
     Suspect { is_silent: bool },
-    /// Claim the leadership, if the suspicion of this revision is still there.
+    /// Claim the leadership, if the suspicion that was written at this revision still exists.
     Claim { suspicion: Option<i64> },
 }
 
@@ -96,7 +102,8 @@ impl Election {
         if let Phase::Suspected { revision, at, took } = self.phase
             && incumbent != Incumbent::Vacant
         {
-            // A slow write shows that etcd delays the leader too. An observer writes too rarely to notice that.
+            // A slow write shows that etcd delays the leader too. An observer writes too rarely to
+            // notice that, so it always allows the longest grace period.
             let longest = self.timeout * RECOVERY_TIMEOUTS;
             let grace = if is_standby {
                 longest.min(self.timeout / 2 + took * 2)
@@ -146,7 +153,7 @@ impl Election {
         self.backoff = Duration::ZERO;
     }
 
-    /// Records that this member gives up the leadership, because most standbys call it silent.
+    /// Records that this member gives up the leadership, because most standbys report it as silent.
     pub(super) fn yielded(&mut self) {
         self.has_yielded = true;
     }
@@ -170,8 +177,8 @@ impl Election {
         self.phase = Phase::Following;
     }
 
-    /// Records that this process did not run for `pause`. It could receive no response then, so that time is not
-    /// held against the leader.
+    /// Records that this process did not run for `pause`. It could not receive a response during
+    /// that time, so the time does not count towards the election timeout.
     pub(super) fn paused(&mut self, pause: Duration, now: Instant) {
         self.since = now.min(self.since + pause);
         self.responded_at = now.min(self.responded_at + pause);
@@ -185,19 +192,21 @@ impl Election {
     }
 }
 
-/// The members that have called a leader silent.
+/// The members that have reported the leader as silent.
 ///
-/// A leader that reaches only etcd would mark all other nodes down. Suspicions of members that still get responses are
-/// not counted: a slow etcd causes them, and would delay any other leader as well.
+/// A leader that reaches only etcd would mark all other nodes down. Suspicions from members that
+/// still get responses are not counted: a slow etcd causes those suspicions, and would delay any
+/// other leader as well.
 #[derive(Debug)]
 pub(super) struct Complaints {
     validity: Duration,
-    /// The process of each member, and when its complaint expires.
+    /// The incarnation of each complaining member, and when its complaint expires.
     silent: BTreeMap<RaftId, (Incarnation, Instant)>,
 }
 
 impl Complaints {
-    /// Returns no complaints. Each lasts until a standby with the election timeout `timeout` repeats it.
+    /// Creates an empty set of complaints. Each complaint stays valid long enough for a standby
+    /// with the election timeout `timeout` to repeat it.
     pub(super) fn new(timeout: Duration) -> Self {
         Self {
             validity: BACKOFF_MAX + timeout * (1 + RECOVERY_TIMEOUTS),
@@ -205,13 +214,13 @@ impl Complaints {
         }
     }
 
-    /// Records that a process has called the leader silent.
+    /// Records that a process has reported the leader as silent.
     pub(super) fn record(&mut self, member: RaftId, process: Incarnation, now: Instant) {
         self.silent.insert(member, (process, now + self.validity));
     }
 
-    /// Returns the process that should lead instead, if more than half of the `standbys` complain. The leader is one of
-    /// them. Those that are down count only if they complain.
+    /// Returns the process that should lead instead, if more than half of the `standbys` complain.
+    /// `standbys` includes the leader. Standbys that are down are counted only if they complain.
     pub(super) fn successor(
         &mut self,
         standbys: &[RaftId],

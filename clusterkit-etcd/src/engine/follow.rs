@@ -1,8 +1,10 @@
-//! [`Follower`]: applies the log to the local state, and notices when etcd has lost entries or is a copy.
+//! [`Follower`]: applies the log to the local state, and notices when etcd has lost entries or is a
+//! copy.
 //!
-//! One path serves the start, a broken watch and a compaction: read the current keys, then watch from that revision. So
-//! etcd's history is never needed. Watches can lose events or stay silent, so the follower counts the entries against
-//! the version of `head`, and polls.
+//! The same code handles the start, a broken watch and a compaction: it reads the current keys, and
+//! then watches from that revision. So etcd's history is never needed. Watches can lose events or
+//! stay silent, so the follower checks its count of entries against the version of `head`, and also
+//! polls.
 
 use std::sync::Arc;
 
@@ -23,13 +25,13 @@ use crate::client::messages::{
 };
 use crate::client::{ErrorKind, Watch};
 
-/// The most entries in one read.
+/// The maximum number of entries in one read.
 const PAGE_ENTRIES: i64 = 1_024;
 
-/// The time between two polls that nobody asks for, in heartbeats.
+/// The interval between periodic polls, in heartbeats.
 const POLL_HEARTBEATS: u32 = 10;
 
-/// One poll in so many checks whether etcd is full.
+/// Once in this many polls, the follower checks whether etcd is full.
 const SPACE_POLLS: u32 = 10;
 
 /// The only writer of the local state.
@@ -38,14 +40,15 @@ pub(super) struct Follower {
     log: Replica,
     /// The revision of etcd at the last read.
     revision: i64,
-    /// Whether the last read found a log that does not record its etcd cluster.
+    /// Whether the last read found a log without the key that records the id of its etcd cluster.
     is_unrecorded: bool,
     /// The outcomes of this process's entries that are not published yet.
     outcomes: Vec<(String, Outcome)>,
 }
 
 impl Follower {
-    /// Reads the log after `position`, which is that of the local state, and publishes the first view.
+    /// Reads the log after `position`, which is that of the local state, and publishes the first
+    /// view.
     pub(super) async fn open(shared: Arc<Shared>, position: Position) -> Result<Self, EngineError> {
         let mut follower = Self {
             shared,
@@ -68,7 +71,8 @@ impl Follower {
                 Err(ReadError::Outdated) => {}
                 Err(ReadError::Fatal(reason)) => return Err(EngineError::Fatal(reason.into())),
                 Err(ReadError::Etcd(error)) => {
-                    // The next call would begin the connection and the login again.
+                    // Wait for a slow set-up here, because the next call of `open` would start the
+                    // connection and the login from the beginning.
                     let is_slow =
                         matches!(error.kind, ErrorKind::Unreachable | ErrorKind::LoggingIn);
                     if is_slow
@@ -137,7 +141,7 @@ impl Follower {
         }
     }
 
-    /// Continues after a read, until another one is needed.
+    /// Follows the log with a watch after a read, until another read is needed.
     async fn follow(&mut self) -> Result<(), ReadError> {
         let shared = Arc::clone(&self.shared);
         if self.log.divergence.is_some() {
@@ -168,7 +172,8 @@ impl Follower {
         let last = last.map_or_else(|| keys.barrier.clone(), |entry| keys.entry(&entry.name));
         let gets = [&keys.root, &keys.head, &keys.leader, &last, &keys.home];
         let gets = gets.map(|key| RequestOp::get(key));
-        // With the delete, this goes through etcd's log. A stale read would look like a restore.
+        // The delete sends this transaction through etcd's log, so that the read cannot be stale. A
+        // stale read would look like a restore.
         let txn = TxnRequest {
             success: [&gets[..], &[RequestOp::delete(&keys.barrier)]].concat(),
             ..TxnRequest::default()
@@ -189,7 +194,8 @@ impl Follower {
         let home = self.home(root.as_ref().map(|root| &root.value), recorded, found);
         shared.link.set_home(home);
         let divergence = self.divergence(root.as_ref().map(|root| &root.value), head, last);
-        // `recover` must not lose the entries that only a copy has, so they are applied too.
+        // `recover` must not lose entries that exist only in a copy of the log, so those entries
+        // are applied too.
         self.log.etcd = found;
         if divergence.is_none() {
             match (&root, head) {
@@ -201,7 +207,8 @@ impl Follower {
             }
             self.log.leader = leader.map(Stored::parse).transpose()?;
         }
-        // A node that belongs here may also find a log that was copied over its own.
+        // A node whose home is this etcd cluster may also find a log that was copied over its own
+        // log.
         let original = [home, recorded]
             .into_iter()
             .flatten()
@@ -216,7 +223,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Returns the etcd cluster that this process belongs to, after it has read `root` and the id `recorded` from `found`.
+    /// Returns the home etcd cluster of this process, after it has read `root` and the id
+    /// `recorded` from the etcd cluster `found`.
     fn home(
         &self,
         root: Option<&Root>,
@@ -229,12 +237,14 @@ impl Follower {
         });
         let known = self.shared.link.home();
         let known = known.filter(|_| state.cluster().is_some() && !is_recovered);
-        // An empty or foreign prefix says nothing about where the own log is.
+        // An empty prefix, or a prefix with another cluster's log, says nothing about where this
+        // node's log is.
         let is_own = state.cluster().is_none() || state.cluster() == root.map(|root| root.cluster);
         known.or_else(|| recorded.or(found).filter(|_| is_own))
     }
 
-    /// Compares the log in etcd with the applied one. `last` is the key of the last applied entry.
+    /// Compares the log in etcd with the log that this process has applied. `last` is the key of
+    /// the last applied entry.
     fn divergence(
         &self,
         root: Option<&Root>,
@@ -261,7 +271,7 @@ impl Follower {
         (!is_continued).then_some(Divergence::Reverted)
     }
 
-    /// Returns the snapshot, if the kept entries do not continue the local state.
+    /// Returns the snapshot, if the retained entries do not continue the local state.
     fn needed_snapshot<'a>(&self, root: &'a Root) -> Option<&'a Snapshot> {
         let generation = self.shared.context.state.state().generation();
         let position = &self.log.position;
@@ -326,7 +336,8 @@ impl Follower {
         }
     }
 
-    /// Returns the comparisons that a read sees the applied log, and all entries up to `head`.
+    /// Returns the comparisons that ensure that a read sees the applied log, and all entries up to
+    /// `head`.
     fn includes(&self, root: Option<&Stored<Root>>, head: &KeyValue) -> Vec<Compare> {
         let keys = &self.shared.keys;
         let mut compare = keys.guard(root, &self.log.position);
@@ -456,7 +467,8 @@ async fn poll(shared: &Shared) -> Result<u64, ReadError> {
     }
 }
 
-/// Finds out whether etcd is full, without writing: it refuses every transaction that contains a put.
+/// Finds out whether etcd is full, without writing: a full etcd rejects every transaction that
+/// contains a put, even if the put would not run.
 async fn check_space(shared: &Shared) {
     let barrier = &shared.keys.barrier;
     let txn = TxnRequest {
@@ -469,7 +481,8 @@ async fn check_space(shared: &Shared) {
     }
 }
 
-/// Records in etcd which etcd cluster the log is in, unless another node has. After a failure, the next read leads here.
+/// Records in etcd the id of the etcd cluster that has the log, unless another node has done so.
+/// After a failure, this is retried after the next read.
 async fn record_home(shared: &Shared) {
     let key = &shared.keys.home;
     let known = shared.known();

@@ -1,4 +1,5 @@
-//! [`EtcdLog`]: the node's handle on an open log. It owns the tasks, and passes each call to the file that has its rules.
+//! [`EtcdLog`]: the node's handle on an open log. It owns the tasks, and forwards each call to the
+//! module that implements it.
 
 use std::sync::Arc;
 
@@ -117,7 +118,8 @@ impl ControlPlane for EtcdLog {
             None => "Observer",
         };
         let index = known.log.position.index;
-        // A recovery chooses the node by this term. Terms that began after a restore must not win.
+        // A recovery chooses the node to continue from by `last_log_term`. Terms that began after a
+        // restore must not win that choice.
         let is_obsolete = known.is_halted() && known.log.divergence.is_none();
         ControlStats {
             state: state.to_owned(),

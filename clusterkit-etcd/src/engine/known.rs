@@ -1,4 +1,5 @@
-//! [`Known`]: what this process knows of the log at one revision of etcd, and the role that follows from it.
+//! [`Known`]: what this process knows of the log at one revision of etcd, and the role that follows
+//! from it.
 
 use std::sync::Arc;
 
@@ -10,18 +11,18 @@ use super::election::Incumbent;
 use super::layout::{Leader, Position, Root, Stored, Witness};
 use crate::client::messages::EtcdId;
 
-/// The number of standbys beside the leader.
+/// The number of standbys in addition to the leader.
 const STANDBYS: u32 = 4;
 
 /// The log as `follow.rs` has applied it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replica {
-    /// The etcd cluster that it was read from.
+    /// The etcd cluster from which the log was read.
     pub(super) etcd: Option<EtcdId>,
     pub(super) root: Option<Stored<Root>>,
     pub(super) leader: Option<Stored<Leader>>,
     pub(super) position: Position,
-    /// Set while etcd does not continue this history. Only `root` is current then.
+    /// Set while the log in etcd does not continue the applied log. Only `root` is current then.
     pub(super) divergence: Option<Divergence>,
 }
 
@@ -30,9 +31,10 @@ pub(super) struct Replica {
 pub(super) enum Divergence {
     /// etcd has lost entries.
     Reverted,
-    /// The prefix holds this other cluster.
+    /// The prefix has the log of this other cluster.
     Foreign(ClusterId),
-    /// The log is a copy. Its original is in this etcd cluster, where it may continue.
+    /// The log is a copy. The original is in the etcd cluster with this id, and may still be in use
+    /// there.
     Copied(EtcdId),
 }
 
@@ -44,7 +46,7 @@ pub(super) struct Known {
     /// The member that this process is.
     pub(super) me: Option<RaftId>,
     pub(super) incarnation: Incarnation,
-    /// The members that take over first, the leader among them.
+    /// The members that take over first, including the leader.
     pub(super) standbys: Vec<RaftId>,
 }
 

@@ -1,4 +1,5 @@
-//! The keys of one cluster in etcd, and their values. The manual's page "Storage and wire formats" describes them for operators.
+//! The keys of one cluster in etcd, and their values. The manual's page "Storage and wire formats"
+//! describes them for operators.
 
 use bytes::Bytes;
 use clusterkit_core::id::{ClusterId, DiskId, Incarnation, RaftId};
@@ -22,9 +23,11 @@ pub(super) struct Keys {
     pub(super) leader: String,
     /// The round of the leader's last proposal in this term: see `Round`.
     pub(super) round: String,
-    /// The id of the etcd cluster that the log is in. A copy in another one still has the old id here.
+    /// The key with the id of the etcd cluster that has the log. A copy of the log in another etcd
+    /// cluster still has the original id here.
     pub(super) home: String,
-    /// Never exists. Deleting it sends a transaction through etcd's log, and adds no revision.
+    /// A key that never exists. Deleting it sends a transaction through etcd's log, and adds no
+    /// revision.
     pub(super) barrier: String,
     pub(super) entries: String,
     pub(super) blobs: String,
@@ -64,7 +67,8 @@ impl Keys {
         Some((u64::from_str_radix(segment, 16).ok()?, id))
     }
 
-    /// Returns the comparisons that `root` is current, and that the log contains `position`.
+    /// Returns the comparisons that check that `root` is current, and that the log contains
+    /// `position`.
     pub(super) fn guard(&self, root: Option<&Stored<Root>>, position: &Position) -> Vec<Compare> {
         let mut guard = vec![holds(&self.root, root)];
         if let Some(last) = &position.last {
@@ -80,17 +84,20 @@ impl Keys {
     }
 }
 
-/// Returns the name of an entry or a blob. With an empty `id`, it precedes all names of the segment.
+/// Returns the name of an entry or a blob. With an empty `id`, the name sorts before all other
+/// names of the segment.
 pub(super) fn name(segment: u64, id: &str) -> String {
     format!("{segment:016x}/{id}")
 }
 
-/// Returns the value of `round`. etcd compares values as bytes.
+/// Returns the value of the key `round`. It has a fixed width, because etcd compares values as
+/// bytes.
 pub(super) fn round(number: u64) -> Bytes {
     format!("{number:016x}").into()
 }
 
-/// Returns the comparison that `key` has the value `record`, or is absent.
+/// Returns the comparison that checks that `key` has the value `record`, or is absent if `record`
+/// is `None`.
 pub(super) fn holds<T>(key: &str, record: Option<&Stored<T>>) -> Compare {
     match record {
         Some(stored) => Compare::new(
@@ -102,7 +109,8 @@ pub(super) fn holds<T>(key: &str, record: Option<&Stored<T>>) -> Compare {
     }
 }
 
-/// Returns the comparison that `key` was last written at `revision`. 0 means that it is absent.
+/// Returns the comparison that checks that `key` was last written at `revision`. Revision 0 means
+/// that the key is absent.
 pub(super) fn written_at(key: &str, revision: i64) -> Compare {
     Compare::new(key, CompareResult::Equal, Target::ModRevision(revision))
 }
@@ -145,9 +153,10 @@ pub(super) struct Root {
     pub(super) generation: u64,
     /// The index of the last entry is this plus the version of `log/head`.
     pub(super) base: u64,
-    /// The segment of new entries. It and the one before it are kept.
+    /// The segment to which new entries are written. This segment and the previous one are
+    /// retained.
     pub(super) segment: u64,
-    /// Covers at least the segments that are not kept.
+    /// The snapshot, which covers at least the segments that are no longer retained.
     pub(super) snapshot: Option<Snapshot>,
     /// Set once a member has noticed that etcd has lost entries, or is a copy.
     pub(super) halted: Option<Witness>,
@@ -180,12 +189,14 @@ pub(super) struct Snapshot {
     pub(super) position: Position,
 }
 
-/// Of the members that have applied entries which etcd has lost, the one with the highest index.
+/// The member with the highest log index among the members that have applied entries which etcd has
+/// lost.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Witness {
     pub(super) member: RaftId,
     pub(super) node: String,
-    /// Identifies it: a node that joins the restored log may get the same member id.
+    /// Identifies the member, because a node that joins the restored log may get the same member
+    /// id.
     pub(super) disk: DiskId,
     pub(super) index: u64,
 }
@@ -208,7 +219,8 @@ impl Position {
     }
 }
 
-/// Identifies a history: another one may reach the same index and revision, but not with this entry.
+/// The last applied entry, which identifies the history of the log: a different history may reach
+/// the same index and revision, but not with this entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LastEntry {
     pub(super) name: String,

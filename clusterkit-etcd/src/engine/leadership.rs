@@ -1,7 +1,9 @@
-//! [`Leadership`]: drives the election, confirms this process while it leads, and transfers the leadership.
+//! [`Leadership`]: drives the election, confirms the leadership of this process while it leads, and
+//! transfers the leadership.
 //!
-//! `election.rs` decides when. A term begins with one transaction that appends `Command::Lead` and replaces the `leader`
-//! record, so a process that sees itself in the record has applied everything of earlier terms.
+//! `election.rs` decides when to act. A term begins with one transaction that appends
+//! `Command::Lead` and replaces the `leader` record, so a process that sees itself in the record
+//! has applied all entries of earlier terms.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,7 +23,7 @@ use super::shared::{Shared, lock};
 use crate::client::EtcdError;
 use crate::client::messages::{DeleteRangeRequest, RequestOp, TxnRequest};
 
-/// The election timeout is at least this many intervals between two renewals of a lease.
+/// The minimum election timeout, in lease renewal intervals.
 const TIMEOUT_RENEWALS: u32 = 3;
 
 /// This process's part in the election.
@@ -33,7 +35,7 @@ pub(super) struct Leadership {
     /// The election timeout.
     timeout: Duration,
     election: Mutex<Election>,
-    /// The term and the beginning of the last successful confirmation.
+    /// The term and the start time of the last successful confirmation.
     confirmed: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -110,8 +112,10 @@ impl Leadership {
                     let node = member.and_then(|member| known.state.node(member));
                     node.is_some_and(|node| node.incarnation == process)
                 };
-                // Before its announcement, the log may lack the address of this process. A successor that is not announced
-                // either would be as unreachable, and no leader would last long enough to announce itself.
+                // A complaint counts only if this process or the complaining process is announced.
+                // Before its announcement, the log may lack the address of this process. A
+                // successor that is not announced either would be just as unreachable, and no
+                // leader would last long enough to announce itself.
                 let counts = |suspicion: &&Suspicion| {
                     suspicion.silent
                         && (is_announced(known.me, context.incarnation)
@@ -137,7 +141,8 @@ impl Leadership {
                     let _ = begin_term(shared, record, node, incarnation, None).await;
                 }
             }
-            // A frozen endpoint must be left soon, but a slow etcd must get enough time.
+            // The timeout must be short to fail over from a frozen endpoint soon, but long enough
+            // for a slow etcd.
             let is_slow = clock::now() > begun + shared.link.timeout / 2;
             timeout = shared.link.timeout * if is_slow { 2 } else { 1 };
             sleep_until(begun + context.heartbeat).await;
@@ -207,7 +212,8 @@ pub(super) async fn transfer(shared: &Shared, preferred: &[RaftId]) -> Result<()
     }
 }
 
-/// Vacates the leadership of this process, which has stopped, so that the next leader need not wait for a timeout.
+/// Vacates the leadership of this process, which has stopped, so that the next leader need not wait
+/// for a timeout.
 pub(super) async fn resign(shared: &Shared) {
     if let Some(record) = shared.known().leadership()
         && let Some(mut txn) = if_current(shared, record)
@@ -217,12 +223,13 @@ pub(super) async fn resign(shared: &Shared) {
             ..record.value
         });
         txn.success = replace_leader(shared, &vacancy);
-        // After a failure, the timeout applies.
+        // If this fails, the next leader waits for the election timeout.
         let _ = shared.link.attempt(&txn, shared.link.timeout).await;
     }
 }
 
-/// Begins the term after that of `record`, if `record` and the revision of the key in `suspicion` are still current.
+/// Begins the term after the term of `record`, if `record` is still current and the key in
+/// `suspicion` still has the given revision.
 pub(super) async fn begin_term(
     shared: &Shared,
     record: &Stored<Leader>,
@@ -255,8 +262,8 @@ pub(super) fn replace_leader(shared: &Shared, next: &Stored<Leader>) -> Vec<Requ
     ]
 }
 
-/// Deletes and returns all suspicions, if `record` is current. Without any, this goes through etcd's log but adds no
-/// revision.
+/// Deletes and returns all suspicions, if `record` is current. If there are none, the transaction
+/// still goes through etcd's log, but adds no revision.
 pub(super) async fn confirm(
     shared: &Shared,
     record: &Stored<Leader>,
@@ -306,7 +313,8 @@ pub(super) async fn suspect(
     Ok(response.succeeded.then(|| response.revision()))
 }
 
-/// Returns a transaction without operations that compares the guard and `record`. Returns `None` while the log is halted.
+/// Returns a transaction without operations that compares the guard and `record`. Returns `None`
+/// while the log is halted.
 pub(super) fn if_current(shared: &Shared, record: &Stored<Leader>) -> Option<TxnRequest> {
     let known = shared.known();
     let leader = vec![holds(&shared.keys.leader, Some(record))];

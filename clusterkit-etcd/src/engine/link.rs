@@ -1,7 +1,7 @@
 //! [`Link`]: requests to etcd with failover between its endpoints, and the record of why they fail.
 //!
-//! Requests go only to the *home* etcd cluster, which has the log that the local state continues. A copy of it passes
-//! every comparison, so only its cluster id tells it apart.
+//! Requests go only to the *home* etcd cluster, which has the log that the local state continues. A
+//! copy of that etcd cluster passes every comparison, so only the cluster id distinguishes the two.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -24,7 +24,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// The pause after every endpoint has failed once.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// For so long after a slow response, requests begin with their longest timeout.
+/// For this long after a slow response, requests begin with their longest timeout.
 const SLOW_FOR: Duration = Duration::from_secs(5);
 
 /// The connection of one node to etcd.
@@ -39,14 +39,15 @@ pub(super) struct Link {
 
 #[derive(Debug, Default)]
 struct Health {
-    /// Set if no request has succeeded since then.
+    /// The time since which all requests have failed. `None` after a success.
     failing_since: Option<Instant>,
-    /// The last error of each endpoint in that time.
+    /// The last error of each endpoint since `failing_since`.
     errors: BTreeMap<usize, EtcdError>,
     is_logged: bool,
     /// When etcd last took more than half of the timeout for a response.
     slow_at: Option<Instant>,
-    /// A full etcd still serves everything but puts, so other successes do not clear this.
+    /// The error with which etcd reported that it is full. A full etcd still serves everything but
+    /// puts, so other successful requests do not clear this.
     full: Option<EtcdError>,
 }
 
@@ -67,7 +68,7 @@ impl Link {
         }
     }
 
-    /// Returns the home etcd cluster. Without one, any is used.
+    /// Returns the home etcd cluster. If there is none, requests may go to any etcd cluster.
     pub(super) fn home(&self) -> Option<EtcdId> {
         *lock(&self.home)
     }
@@ -78,8 +79,9 @@ impl Link {
 
     /// Returns `timeout`, extended while etcd responds slowly.
     ///
-    /// A timeout closes the connection, and one lost packet can cause it. With packet loss, a node would otherwise spend
-    /// most of its time connecting. An endpoint that never responds extends nothing.
+    /// A timeout closes the connection, and one lost packet can cause a timeout. With packet loss,
+    /// a node would otherwise spend most of its time connecting. An endpoint that never responds
+    /// does not extend the timeout.
     pub(super) fn extended(&self, timeout: Duration) -> Duration {
         let is_slow = self
             .health()
@@ -88,7 +90,8 @@ impl Link {
         if is_slow { timeout * 4 } else { timeout }
     }
 
-    /// Waits until one endpoint has a connection and a login, however slow they are. Returns `false` if none has.
+    /// Waits until one endpoint has a connection and a login, however slow they are. Returns
+    /// `false` if none has.
     pub(super) async fn set_up(&self) -> bool {
         let all = (0..self.client.urls().len()).map(|at| Box::pin(self.client.set_up(at)));
         select_ok(all).await.is_ok()
@@ -123,7 +126,8 @@ impl Link {
         self.retry(etcd, txn, self.timeout * 8).await.result
     }
 
-    /// Ends early with `OtherCluster` if an endpoint belongs to another etcd cluster, and all others fail too.
+    /// Sends `txn` with retries. Returns `OtherCluster` early if an endpoint belongs to another
+    /// etcd cluster, and all other endpoints fail too.
     async fn retry(&self, etcd: Option<EtcdId>, txn: &TxnRequest, first: Duration) -> Sent {
         let deadline = clock::now() + RETRY_TIMEOUT.max(first * 4);
         let mut timeout = self.extended(first);

@@ -1,17 +1,21 @@
 //! The control plane on etcd: an ordered log of commands, and the election of a leader.
 //!
-//! Every node appends to the log itself, and follows it with a watch. Entries are ordered by their revision in etcd.
-//! Safety rests on comparisons inside etcd's transactions, never on timers or on etcd's leases:
+//! Every node appends to the log itself, and follows it with a watch. Entries are ordered by their
+//! revision in etcd. Safety rests on comparisons inside etcd's transactions, never on timers or on
+//! etcd's leases:
 //!
-//! - Every write compares the *guard*: `log/root` has the value that the writer knows, and the last entry that it has
-//!   applied is there. So nobody writes to a log that was trimmed, halted or restored without its knowledge.
-//! - The leader's writes and confirmations also compare `log/leader`. A new term changes that key, so it is ordered
-//!   after everything that the previous leader has committed or confirmed.
-//! - A copy of etcd passes both comparisons. So these writes go only to the etcd cluster with the id that the log has
-//!   recorded, and a node that finds the log in another one halts it there.
+//! - Every write compares the *guard*: `log/root` has the value that the writer knows, and the last
+//!   entry that the writer has applied still exists. So no node writes to a log that was trimmed,
+//!   halted or restored without its knowledge.
+//! - The leader's writes and confirmations also compare `log/leader`. A new term changes that key,
+//!   so it is ordered after everything that the previous leader has committed or confirmed.
+//! - A copy of etcd passes both comparisons. So these writes go only to the etcd cluster whose id
+//!   the log has recorded, and a node that finds the log in another etcd cluster halts the log
+//!   there.
 //!
-//! `layout` has the keys, `append` and `follow` the log, `election` and `leadership` the leader, `snapshot` the
-//! trimming, and `recovery` the way out of a restore.
+//! `layout` defines the keys, `append` and `follow` write and read the log, `election` and
+//! `leadership` elect the leader, `snapshot` trims the log, and `recovery` recovers from a restore
+//! of etcd.
 
 mod append;
 mod blob;

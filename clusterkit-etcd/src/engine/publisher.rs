@@ -16,7 +16,8 @@ use crate::public::PublicKeys;
 /// The shortest pause between two writes.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// Limits the growth of etcd, which keeps every version until its next compaction.
+/// The maximum rate of writes, which limits the growth of etcd: it keeps every version until its
+/// next compaction.
 const BYTES_PER_SECOND: f64 = 65_536.0;
 
 /// Writes the topology once per epoch and term, while this process leads.

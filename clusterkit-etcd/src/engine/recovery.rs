@@ -1,11 +1,13 @@
-//! What happens when etcd loses committed entries, by a restore from a backup or the deletion of the prefix.
+//! What happens when etcd loses committed entries, by a restore from a backup or the deletion of
+//! the prefix.
 //!
-//! Continuing from the older state would use epochs twice, and promote replicas that lack acknowledged writes. So every
-//! member keeps a checkpoint of its state in its own storage. A member that has applied a lost entry halts the log for
-//! all nodes. An operator then replaces the log by the state of that member, in a new generation.
+//! Continuing from the older state would use epochs twice, and promote replicas that lack
+//! acknowledged writes. So every member keeps a checkpoint of its state in its own storage. A
+//! member that has applied a lost entry halts the log for all nodes. An operator then replaces the
+//! log by the state of that member, in a new generation.
 //!
-//! A log in an etcd with another cluster id is treated in the same way, even if it is complete: its original may still
-//! be in use.
+//! A log in an etcd cluster with a different id is treated in the same way, even if it is complete,
+//! because the original log may still be in use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +37,11 @@ const CHECKPOINT_KEY: &str = "etcd.checkpoint";
 /// The id of the etcd cluster that the checkpoint belongs to.
 const HOME_KEY: &str = "etcd.cluster-id";
 
-/// The pause after a checkpoint, for each MiB that it has begun.
+/// The pause after a checkpoint, per MiB of its size, rounded up.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(1);
 
-/// How far the term leaps, past all terms of the lost entries.
+/// How far a recovery advances the term, so that the new term exceeds all terms of the lost
+/// entries.
 const TERM_LEAP: u64 = 1 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -47,7 +50,8 @@ struct Checkpoint {
     state: Arc<ClusterState>,
 }
 
-/// Sets the local state to the checkpoint, or to the empty state if there is none. Returns its position.
+/// Sets the local state to the checkpoint, or to the empty state if there is none. Returns its
+/// position.
 pub(super) async fn load_checkpoint(shared: &Shared) -> Result<Position, EngineError> {
     let context = &shared.context;
     let storage = Arc::clone(&context.storage);
@@ -76,12 +80,14 @@ pub(super) async fn load_checkpoint(shared: &Shared) -> Result<Position, EngineE
     Ok(position)
 }
 
-/// Saves a checkpoint whenever the state of this member has changed, and once more when the log stops.
+/// Saves a checkpoint whenever the state of this member has changed, and once more when the log
+/// stops.
 pub(super) async fn save_checkpoints(shared: &Shared) {
     let mut saved = 0;
     let mut has_failed = false;
     loop {
-        // A state without this member would make its directory useless for a recovery.
+        // A checkpoint of a state that lacks this member would make the member's data directory
+        // useless for a recovery.
         let is_member = |known: &Known| known.me.is_some_and(|me| known.state.node(me).is_some());
         let is_due = |known: &Known| is_member(known) && known.log.position.index > saved;
         shared.stop.run_until_cancelled(shared.until(is_due)).await;
@@ -133,8 +139,8 @@ async fn save_checkpoint(shared: &Shared, known: &Known) -> Result<usize, String
     shared.context.execution.run(save).await?
 }
 
-/// Halts the log for all nodes, if this member has applied more of the lost entries than any other that has done so.
-/// Returns whether `root` has changed.
+/// Halts the log for all nodes, if this member has applied more of the lost entries than any member
+/// that has already halted it. Returns whether `root` has changed.
 pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
     let known = shared.known();
     let root = known.log.root.as_ref();
@@ -156,7 +162,8 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
     {
         return Ok(false);
     }
-    // Without a root, a new node would form another cluster here.
+    // A root is created if there is none, because a new node would otherwise form another cluster
+    // under this prefix.
     let mut halted = root.map_or_else(|| Root::new(cluster), |root| root.value.clone());
     halted.halted = Some(Witness {
         member: me.raft_id,
@@ -173,7 +180,8 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
     sent.result.map(|_| true)
 }
 
-/// Replaces the halted log by a snapshot of this member's state in a new generation, which this process leads.
+/// Replaces the halted log by a snapshot of this member's state in a new generation, which this
+/// process leads.
 pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), ProposeError> {
     let keys = &shared.keys;
     let context = &shared.context;
@@ -195,7 +203,8 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
         let before = state.applied();
         let last = state.begin_generation(lost, before, at);
         term += TERM_LEAP;
-        // A lost witness may be generations ahead. Each of them has used the epochs and terms of one leap.
+        // A lost witness may be several generations ahead. Each of those generations has used up
+        // one leap of epochs and terms.
         if state.generation().midpoint(before.0) > witness.index {
             break last.0 + 1;
         }
@@ -204,7 +213,8 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
     led.map_err(ProposeError::Rejected)?;
     let generation = state.generation();
     let bytes = snapshot::encode(shared, Arc::new(state)).await;
-    // The segment after that of `root` may have an unfinished snapshot.
+    // The segment that follows the segment of `root` may have an unfinished snapshot, so it is
+    // skipped.
     let segment = root.value.segment + 2;
     let name = layout::name(segment, &shared.next_id());
     let blob = blob::write(shared, etcd, root, name, &bytes.map_err(refused)?).await;

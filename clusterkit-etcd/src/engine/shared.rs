@@ -28,7 +28,8 @@ pub(super) struct Shared {
     pub(super) context: EngineContext,
     pub(super) keys: Keys,
     pub(super) link: Link,
-    /// Tells the keys that this process writes from those of all others.
+    /// A unique name for this process, which distinguishes the keys that it writes from the keys of
+    /// all other processes.
     pub(super) process: String,
     /// Asks the follower to check at once whether it has missed something.
     pub(super) hurry: Notify,
@@ -72,7 +73,7 @@ impl Shared {
         }
     }
 
-    /// Returns an id for an entry or a blob that no other one has.
+    /// Returns a unique id for an entry or a blob.
     pub(super) fn next_id(&self) -> String {
         let number = self.next_id.fetch_add(1, Ordering::Relaxed);
         format!("{}-{number:x}", self.process)
@@ -82,15 +83,15 @@ impl Shared {
         Arc::clone(&self.known.borrow())
     }
 
-    /// Returns the comparisons that etcd continues the log of `known`.
+    /// Returns the comparisons that check that the log in etcd continues the log of `known`.
     pub(super) fn guard(&self, known: &Known) -> Vec<Compare> {
         self.keys
             .guard(known.log.root.as_ref(), &known.log.position)
     }
 
-    /// Returns the log, unless it is halted.
+    /// Returns the current view of the log, or an error if the log is halted.
     pub(super) async fn running(&self) -> Result<Arc<Known>, ProposeError> {
-        // Callers retry at once after `NoLeader`.
+        // Wait first to avoid a busy loop: callers retry at once after `NoLeader`.
         let running = self.until(|known| !known.is_halted());
         let _ = timeout(self.link.timeout, running).await;
         let known = self.known();
@@ -100,19 +101,21 @@ impl Shared {
         }
     }
 
-    /// Waits until `is_met`.
+    /// Waits until `is_met` holds for the view of the log.
     pub(super) async fn until(&self, is_met: impl Fn(&Known) -> bool) -> Arc<Known> {
         let mut changes = self.known.subscribe();
         let met = changes.wait_for(|known| is_met(known)).await;
         Arc::clone(&met.expect("invariant: the sender lives as long as `self`"))
     }
 
-    /// Waits until the follower has seen something that is already in etcd. Returns `None` after a timeout.
+    /// Waits until `is_met` holds, which must depend on a change that is already in etcd. Returns
+    /// `None` after a timeout.
     pub(super) async fn catch_up(&self, is_met: impl Fn(&Known) -> bool) -> Option<Arc<Known>> {
         self.hurrying(self.until(is_met)).await
     }
 
-    /// Waits for `event`, which the follower causes. While it is late, the follower does not rely on its watch.
+    /// Waits for `event`, which the follower causes. While the event is late, the follower is asked
+    /// to poll instead of relying on its watch.
     pub(super) async fn hurrying<T>(&self, event: impl Future<Output = T>) -> Option<T> {
         let deadline = clock::now() + RETRY_TIMEOUT;
         let mut event = std::pin::pin!(event);
@@ -125,7 +128,8 @@ impl Shared {
         None
     }
 
-    /// Returns the error for a request that has changed nothing, because this node is behind the log.
+    /// Returns the error for a request that has changed nothing, because this node is behind the
+    /// log.
     pub(super) fn behind(&self) -> ProposeError {
         let reason = self.outage();
         let reason = reason.unwrap_or_else(|| String::from("this node is behind the log in etcd"));
@@ -139,12 +143,13 @@ impl Shared {
             .or_else(|| self.known().halt(&self.keys.prefix))
     }
 
-    /// Holds back views until the next [`publish`](Self::publish). Called before the local state changes.
+    /// Suspends the publication of views until the next [`publish`](Self::publish). Called before
+    /// the local state changes.
     pub(super) fn begin_applying(&self) {
         lock(&self.publishing).is_applying = true;
     }
 
-    /// Publishes the local state, which is that of `log`.
+    /// Publishes the local state, which corresponds to `log`.
     pub(super) fn publish(&self, log: Replica) {
         let mut publishing = lock(&self.publishing);
         publishing.is_applying = false;
@@ -192,7 +197,9 @@ impl Shared {
         let leader = known.leader().filter(|_| !self.stop.is_cancelled());
         let term = known.term();
         let is_leader = leader.is_some() && leader == me;
-        // Whoever is woken by one of the two must find the other current, and the view is read without waiting.
+        // A task that is woken by either `known` or the node's view must find the other one current
+        // too. The view is published while `known` is locked, because the view is read without
+        // waiting.
         self.known.send_modify(|current| {
             *current = Arc::new(known);
             local.publish(leader, term, is_leader);

@@ -1,7 +1,7 @@
-//! The leader writes snapshots and trims the log, which bounds the keys in etcd.
+//! The leader writes snapshots and trims the log, which bounds the number of keys in etcd.
 //!
-//! A snapshot begins a new segment. The previous segment is kept, so a node that is a little behind needs no snapshot,
-//! and a proposer can find out whether its entry was committed.
+//! A snapshot begins a new segment. The previous segment is kept, so a node that is a little behind
+//! needs no snapshot, and a proposer can find out whether its entry was committed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,8 @@ use crate::client::messages::{DeleteRangeRequest, RequestOp, TxnRequest};
 /// A snapshot is due after this many entries.
 const SEGMENT_ENTRIES: u64 = 5_000;
 
-/// It is also due after more bytes than this, and than the last snapshot has.
+/// A snapshot is also due when the commands since the last snapshot exceed both this size and the
+/// size of that snapshot.
 const SEGMENT_MIN_BYTES: u64 = 4 << 20;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -63,7 +64,8 @@ fn is_due(known: &Known) -> bool {
             snapshot.blob.length as u64,
         )
     });
-    // The last entry of a snapshot must be in a segment that is kept, because it is part of the guard.
+    // The last entry of a snapshot must be in a segment that is kept, because it is part of the
+    // guard.
     known.leadership().is_some()
         && position.segment == root.value.segment
         && (position.index >= index + SEGMENT_ENTRIES

@@ -1,4 +1,5 @@
-//! How a process becomes a member without a leader that admits it: it forms the cluster, or adopts an abandoned one.
+//! How a process becomes a member without a leader that admits it: it forms the cluster, or adopts
+//! an abandoned one.
 
 use clusterkit_base::clock;
 use clusterkit_core::command::{Command, Rejected};
@@ -14,7 +15,8 @@ use super::leadership::{begin_term, confirm, if_current, replace_leader, suspect
 use super::shared::Shared;
 use crate::client::messages::{RequestOp, TxnRequest};
 
-/// Creates the log with `bootstrap` as its first entry, unless it exists. Returns whether this process is its founder.
+/// Creates the log with `bootstrap` as its first entry, unless the log exists. Returns whether this
+/// process has formed the cluster.
 pub(super) async fn form(shared: &Shared, bootstrap: &Command) -> Result<bool, ProposeError> {
     let keys = &shared.keys;
     let context = &shared.context;
@@ -58,13 +60,15 @@ pub(super) async fn form(shared: &Shared, bootstrap: &Command) -> Result<bool, P
     Ok(has_formed)
 }
 
-/// Admits `spec` and leads, unless a member is alive. Returns the id of the new member.
+/// Admits the node `spec` and makes it the leader, unless a member is alive. Returns the id of the
+/// new member.
 pub(super) async fn adopt(shared: &Shared, spec: NodeSpec) -> Result<Option<RaftId>, ProposeError> {
     let context = &shared.context;
     let Some(vacancy) = vacate(shared).await? else {
         return Ok(None);
     };
-    // A member that is alive fills the vacancy at once. Other new nodes have their suspicions deleted.
+    // A member that is alive fills the vacancy at once. The confirmations delete the suspicions of
+    // other new nodes, so that they do not adopt the cluster too.
     let leases_expire = clock::now() + context.leases.wait();
     while clock::now() < leases_expire {
         if shared.known().log.leader.as_ref() != Some(&vacancy) {
@@ -108,10 +112,11 @@ pub(super) async fn adopt(shared: &Shared, spec: NodeSpec) -> Result<Option<Raft
     Ok(member)
 }
 
-/// Deposes a leader that does not delete a suspicion. Returns the new `leader` record, which names no member.
+/// Deposes a leader that does not delete a suspicion. Returns the new `leader` record, which names
+/// no member.
 async fn vacate(shared: &Shared) -> Result<Option<Stored<Leader>>, ProposeError> {
     let known = shared.running().await?;
-    // The key of the CA is never in etcd.
+    // A secured cluster cannot be adopted, because the key of its CA is never in etcd.
     let record = known.log.leader.as_ref();
     let Some(record) = record.filter(|_| !known.state.is_secured()) else {
         return Ok(None);

@@ -1,4 +1,5 @@
-//! [`Supervisor`]: ties the tasks of one open log to its life. They end when the log stops, and a panic fails the log.
+//! [`Supervisor`]: ties the tasks of one open log to the lifetime of that log. The tasks end when
+//! the log stops, and a panic fails the log.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::shared::Shared;
 
-/// Tasks on the runtime that opened the log. They end when it stops, or when this is dropped.
+/// Tasks on the runtime that opened the log. They end when the log stops, or when the supervisor is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct Supervisor {
     shared: Arc<Shared>,
@@ -48,7 +50,8 @@ impl Supervisor {
 
     /// Runs `work`, and cancels it if the future is dropped. Returns `None` if the log stops first.
     ///
-    /// A connection belongs to the runtime that opens it, and the caller's runtime may be blocked or end.
+    /// `work` runs on the log's runtime, because a connection belongs to the runtime that opens it,
+    /// and the caller's runtime may be blocked or shut down.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

@@ -1,4 +1,4 @@
-//! The settings of [`Etcd`], TLS and passwords, as a client meets them.
+//! The settings of [`Etcd`], TLS and passwords, from the point of view of a client.
 
 use std::time::UNIX_EPOCH;
 

@@ -1,5 +1,5 @@
-//! Helpers that publish a topology with `etcdctl`, and follow it. They spell out the format of `public/`, on which
-//! clients in other languages depend.
+//! Helpers that publish a topology with `etcdctl`, and follow it. They spell out the format of
+//! `public/`, on which clients in other languages depend.
 
 #[path = "../../../tests/wait.rs"]
 pub(crate) mod wait;

@@ -1,4 +1,5 @@
-//! [`EtcdSource`] follows the topology while etcd's members fail, and through the nodes when it is too large.
+//! [`EtcdSource`] follows the topology while etcd's members fail, and through the nodes when it is
+//! too large.
 
 use std::io;
 use std::sync::Arc;
@@ -70,7 +71,7 @@ async fn a_topology_that_is_too_large_comes_from_the_nodes_of_a_secured_cluster(
     publish(&server, &at(1));
     let plain = EtcdSource::new(&Etcd::new(server.endpoints()), "test").unwrap();
     let source = plain.clone().token(&token.to_string()).unwrap();
-    // Without the token, the node does not respond, and etcd does.
+    // Without the token, the node does not respond, so the topology comes from etcd.
     let fetched = soon(plain.fetch(&node, None)).await.unwrap().unwrap();
     assert_eq!(fetched.epoch().value(), 1);
     let unchanged = soon(plain.fetch(&node, Some(&fetched))).await.unwrap();

@@ -1,13 +1,18 @@
-//! A key-value service whose data is in an object store: highly available without replication between nodes.
+//! A key-value service whose data is in an object store: highly available without replication
+//! between nodes.
 //!
-//! Every partition has its own SlateDB database in the store, which the owner of the partition has open. On a graceful
-//! shutdown, the owner closes the database before another node opens it. After a failure, another node opens it once
-//! the lease has expired, and finds every acknowledged write: a write is acknowledged when the store has it.
+//! Every partition has its own SlateDB database in the store, which the owner of the partition
+//! keeps open. On a graceful shutdown, the owner closes the database before another node opens it.
+//! After a failure, another node opens it once the lease has expired, and finds every acknowledged
+//! write: a write is acknowledged when the store has it.
 //!
-//! An owner that was paused or partitioned may wake up after another node has taken over. It is fenced in three ways:
-//! - `OwnerLayer` sends a response only if this node is still the owner after the request was handled.
-//! - SlateDB counts how often a database was opened: the *writer epoch*. Only the process with the latest one can
-//!   write. So a late write of a previous owner cannot replace a newer one.
+//! An owner that was paused or partitioned may wake up after another node has taken over. It is
+//! fenced in three ways:
+//! - `OwnerLayer` sends a response only if this node is still the owner after the request was
+//!   handled.
+//! - SlateDB counts how often a database was opened: the *writer epoch*. Only the process with the
+//!   latest writer epoch can write. So a late write of a previous owner cannot replace a newer
+//!   write.
 //! - A previous owner cannot reopen the database and fence the new one: see `Bucket::open`.
 
 use std::sync::Arc;
@@ -33,10 +38,12 @@ use tracing_subscriber::prelude::*;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Each open database polls the store about once a second, so there are fewer partitions than usual.
+/// Each open database polls the store about once a second, so there are fewer partitions than
+/// usual.
 const PARTITIONS: u32 = 16;
 
-/// How long SlateDB batches writes before it sends them to the store. In S3, each request costs money.
+/// How long SlateDB batches writes before it sends them to the store. In S3, each request costs
+/// money.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a request waits until the new owner has opened the database.
@@ -45,7 +52,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff before a node tries again to become the owner of a partition.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The database of one partition on this node: the epoch of the last ownership, and the database until it is closed.
+/// The database of one partition on this node: the epoch of the last ownership, and the database
+/// until it is closed.
 type Slot = watch::Sender<(Epoch, Option<Db>)>;
 
 #[derive(Clone)]
@@ -66,15 +74,16 @@ impl Bucket {
             if let Ok(Err(error)) = self.node.run_while_owned(partition, serving).await {
                 tracing::warn!(%partition, %error, "database failed; reopening it");
             }
-            // It is still open if `serve` was dropped, because this node has lost the partition.
+            // The database is still open if `serve` was dropped because this node has lost the
+            // partition.
             self.close(partition).await;
             // Another node may be the owner now, until the topology changes.
             let _ = tokio::time::timeout(RETRY_BACKOFF, self.node.changed(seen)).await;
         }
     }
 
-    /// Keeps the database open until another node wants to take over, or this node stops. The cluster waits until this
-    /// function has returned. Only then can another node be the owner.
+    /// Keeps the database open until another node wants to take over, or this node stops. The
+    /// cluster waits until this function has returned. Only then can another node be the owner.
     async fn serve(&self, owned: Owned) -> Result<(), Error> {
         let slot = &self.slots[owned.partition().index()];
         let opened = self.open(&owned).await;
@@ -99,8 +108,8 @@ impl Bucket {
         let admin = AdminBuilder::new(path.clone(), Arc::clone(&self.store)).build();
         let manifest = admin.read_manifest(None).await?;
         let writer_epoch = manifest.map_or(0, |manifest| manifest.writer_epoch());
-        // This node is still the owner. So no later owner had opened the database when the writer epoch was read. If
-        // one opens it from now on, the writer epoch changes, and `build` fails.
+        // This node is still the owner. So no later owner had opened the database when the writer
+        // epoch was read. If one opens it from now on, the writer epoch changes, and `build` fails.
         let _proof = self.node.ownership(owned.partition())?;
         let settings = Settings {
             flush_interval: Some(FLUSH_INTERVAL),
@@ -143,7 +152,8 @@ struct Items {
     _until_dropped: watch::Receiver<(Epoch, Option<Db>)>,
 }
 
-/// Why request failed. After 503, nothing was written. After 504, the outcome is unknown.
+/// The reason why a request failed. After 503, nothing was written. After 504, the outcome is
+/// unknown.
 struct Refused(StatusCode);
 
 impl From<slatedb::Error> for Refused {
@@ -196,10 +206,11 @@ async fn main() -> Result<(), Error> {
         .with(tracing_subscriber::fmt::layer())
         .with(levels.with_target("slatedb", LevelFilter::WARN))
         .init();
-    // `file:///var/lib/bucket`, or `s3://name/path` with the feature `s3`, whose credentials are in the variables
-    // `AWS_*`.
+    // `file:///var/lib/bucket`, or `s3://name/path` with the feature `s3`, whose credentials are in
+    // the variables `AWS_*`.
     let address = std::env::var("BUCKET").map_err(|error| format!("BUCKET: {error}"))?;
-    // The store also reads names without the prefix: it would send `TOKEN`, the join token, to S3 as a session token.
+    // Only the `AWS_` variables are passed, because the store also accepts names without that
+    // prefix: it would send `TOKEN`, the join token, to S3 as a session token.
     let aws = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
     let (store, root) = object_store::parse_url_opts(&address.parse()?, aws)?;
     let node = ClusterKit::start(Options::from_env()?.partitions(PARTITIONS)).await?;

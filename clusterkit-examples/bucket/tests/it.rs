@@ -23,10 +23,10 @@ use fleet::{Fleet, NODES, send_to_any};
 /// The object store, in the directory of the fleet.
 const STORE: &str = "store";
 const LIMIT: Duration = Duration::from_secs(60);
-/// How long one node may take to answer. A paused node does not answer.
+/// How long one node may take to respond. A paused node does not respond.
 const ATTEMPT: Duration = Duration::from_secs(3);
 
-/// Asks the nodes on these addresses.
+/// Sends requests to the nodes at these addresses.
 #[derive(Clone)]
 struct Asker {
     client: HttpClient,
@@ -99,7 +99,7 @@ async fn no_acknowledged_item_is_lost_while_nodes_stop_fail_and_pause() {
     let mut acknowledged = acknowledged.subscribe();
     let rounds = std::env::var("KILLS").map_or(3, |kills| kills.parse().unwrap());
     for round in 0..rounds {
-        // Each node meets each fault.
+        // Each fault is injected into each node in turn.
         let node = (round + round / 3) % NODES;
         asker.settled().await;
         match round % 3 {
@@ -107,13 +107,13 @@ async fn no_acknowledged_item_is_lost_while_nodes_stop_fail_and_pause() {
             1 => fleet.kill(node),
             _ => fleet.process(node).unwrap().signal("STOP"),
         }
-        // The others go on with all partitions.
+        // The other nodes keep serving all partitions.
         let before = acknowledged.borrow().len();
         let goes_on = acknowledged.wait_for(|names| names.len() >= before + 50);
         let goes_on = tokio::time::timeout(LIMIT, goes_on).await;
         assert!(goes_on.is_ok_and(|names| names.is_ok()), "round {round}");
         match fleet.process(node) {
-            // It may still believe that it owns its partitions.
+            // The paused node may still believe that it owns its partitions.
             Some(paused) => paused.signal("CONT"),
             None => fleet.run(node),
         }

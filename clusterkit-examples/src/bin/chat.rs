@@ -2,8 +2,9 @@
 //!
 //! Run `clusterkit dev -- target/debug/chat`, and open the printed application port of any node.
 //!
-//! All sockets of a room end up on the node that owns it: `OwnerLayer` relays them from the others, and closes them when
-//! the ownership ends. The page then connects again, and gets what it has missed from the replicated history.
+//! All sockets of a room end up on the node that owns the room: `OwnerLayer` relays them from the
+//! other nodes, and closes them when the ownership ends. The web page then reconnects, and gets the
+//! messages that it has missed from the replicated history.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,7 +30,7 @@ const MESSAGE_MAX_BYTES: usize = 4_096;
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Line {
-    /// Counts the messages of a room, from 1.
+    /// The number of the message within its room, starting at 1.
     number: u64,
     text: String,
 }
@@ -93,7 +94,8 @@ async fn join(
 }
 
 impl Chat {
-    /// Sends the messages of `room` after the number `sent`, and adds those of the client, until it leaves.
+    /// Sends the client the messages of `room` after the number `sent`, and appends the client's
+    /// messages to the room, until the client leaves.
     async fn talk(
         &self,
         socket: &mut WebSocket,
@@ -143,7 +145,7 @@ impl Chat {
     }
 }
 
-/// A page of another site could otherwise read and write the rooms.
+/// Rejects cross-origin requests. A page of another site could otherwise read and write the rooms.
 async fn refuse_other_sites(
     extract::State(cluster): extract::State<ClusterKit>,
     request: extract::Request,
@@ -176,7 +178,7 @@ async fn main() -> anyhow::Result<()> {
         return Ok(node.run_until_signal().await?);
     };
     let users = TcpListener::bind(("127.0.0.1", port.trim().parse()?)).await?;
-    // Otherwise a client that has vanished keeps its WebSocket.
+    // Without TCP keepalive, the WebSocket of a client that has vanished would stay open.
     clusterkit::net::keep_alive(&users)?;
     let app = app.layer(from_fn_with_state(cluster.clone(), refuse_other_sites));
     let server =

@@ -1,11 +1,14 @@
-//! A key-value service that replicates by itself, with hooks. Every replica accepts writes, and the last write wins.
+//! A key-value service that replicates by itself, with hooks. Every replica accepts writes, and the
+//! last write wins.
 //!
-//! A client writes to all replicas of a key, or only to its primary, which responds at once and forwards the write
-//! asynchronously (`pass_on=true`). The data is in memory. The example `copies-client` does both.
-//! In the example `own-replication`, the primary replicates, and the data is on disk.
+//! A client writes to all replicas of a key, or only to its primary, which responds at once and
+//! forwards the write asynchronously (`pass_on=true`). The data is in memory. The example
+//! `copies-client` does both. In the example `own-replication`, the primary replicates, and the
+//! data is on disk.
 //!
-//! A new replica misses no write: before a source sends its data, it waits until its topology has the new replica. From
-//! then on it rejects clients with an older topology, because they do not write to the new replica.
+//! A new replica misses no write: before a source sends its data, it waits until its topology has
+//! the new replica. From then on it rejects clients with an older topology, because they do not
+//! write to the new replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -51,7 +54,7 @@ struct Replicas {
     partitions: Arc<Mutex<BTreeMap<PartitionId, PartitionData>>>,
     /// The tasks that forward writes.
     forwarders: Arc<Mutex<JoinSet<()>>>,
-    /// Each of these tasks holds a read lock, so taking the write lock waits for all of them.
+    /// Each forwarding task holds a read lock, so taking the write lock waits for all of them.
     in_flight: Arc<RwLock<()>>,
 }
 
@@ -136,7 +139,7 @@ async fn write(
     let is_replica = topology.write_set(partition).any(|node| node.id == *me);
     let needed = service.node.min_in_sync(partition);
     let in_sync = topology.in_sync(partition).count();
-    // A forwarded write is acknowledged already.
+    // A forwarded write has already been acknowledged to its client, so it is not rejected.
     if in_sync < needed && !params.passed {
         let message = format!(
             "partition {partition} has {in_sync} in-sync replicas, must have {needed} \

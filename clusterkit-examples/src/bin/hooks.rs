@@ -1,7 +1,7 @@
 //! A node that logs the calls of its hooks, and runs until it receives a signal to stop.
 //!
-//! [`Options::from_env`] lists the environment variables with its options. It has no data of its own: `own-replication`
-//! shows how hooks move data.
+//! [`Options::from_env`] lists the environment variables that configure the node. This node has no
+//! data of its own: `own-replication` shows how hooks move data.
 
 use clusterkit::{ClusterKit, Hooks, Options};
 

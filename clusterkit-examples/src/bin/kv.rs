@@ -1,5 +1,5 @@
-//! A node of a replicated key-value service, which runs until it receives a signal to stop. The service is in the
-//! library of this crate; `kv --help` lists the options.
+//! A node of a replicated key-value service, which runs until it receives a signal to stop. The
+//! service is in the library of this crate; `kv --help` lists the options.
 
 use std::ffi::OsStr;
 
@@ -53,13 +53,16 @@ struct Args {
     /// Same as `--kv-port`: `clusterkit dev` sets it.
     #[arg(long, env = "PORT", value_name = "KV_PORT", value_parser = input::port)]
     port: Option<u16>,
-    /// Address for keys that clients and other nodes use, if it differs from the one that keys are served on.
+    /// Address for keys that clients and other nodes use, if it differs from the one that keys are
+    /// served on.
     #[arg(long, env = "KV_ADVERTISE_ADDR")]
     kv_advertise_addr: Option<String>,
-    /// Where values are kept: `memory`; `disk`, which adds a WAL; or `database`, for data larger than memory.
+    /// Where values are kept: `memory`; `disk`, which adds a WAL; or `database`, for data larger
+    /// than memory.
     #[arg(long, env = "STORE", value_parser = parse_medium, default_value = "disk")]
     store: Medium,
-    /// Whether the node stays a member when it stops. With `false`, it leaves the cluster first. Default: true.
+    /// Whether the node stays a member when it stops. With `false`, it leaves the cluster first.
+    /// Default: true.
     #[arg(
         long,
         env = "NO_LEAVE",

@@ -1,4 +1,5 @@
-//! The typed calls of the service. They use the operations that its routes write, so the stored data is the same.
+//! The typed calls of the service. They write the same operations as the HTTP routes, so the stored
+//! data is the same.
 
 use bytes::Bytes;
 use clusterkit_client::typed::{TypedCommand, TypedQuery};
@@ -15,7 +16,8 @@ pub(super) const KEY_MAX_BYTES: usize = 4_096;
 #[allow(clippy::exhaustive_structs, reason = "callers build it")]
 pub struct SetValue(pub String, pub Bytes);
 
-/// Adds 1 to a decimal value. The answer is the sum, unless the value is no such number.
+/// Adds 1 to a decimal value. The answer is the sum, or `None` if the value is not a decimal
+/// integer.
 #[derive(Debug, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_structs, reason = "callers build it")]
 pub struct IncrementValue(pub String);

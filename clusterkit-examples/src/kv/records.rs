@@ -25,9 +25,10 @@ pub enum Op {
     Set(String, Bytes),
     /// Deletes a key.
     Delete(String),
-    /// Sets the value of a key, which expires after so many milliseconds.
+    /// Sets the value of a key, which expires after the given number of milliseconds.
     SetExpiring(String, Bytes, u64),
-    /// Adds 1 to a decimal value, or to 0 if there is none. The answer is the sum, unless the value is no such number.
+    /// Adds 1 to a decimal value, or to 0 if the key has no value. The answer is the sum, or `None`
+    /// if the value is not a decimal integer.
     Increment(String),
     /// Deletes a key that has expired. Only a timer writes it.
     Expire(String),
@@ -128,7 +129,8 @@ impl Table for Records {
     }
 }
 
-// Earlier builds store only the map of values. So the expiries are the value of the empty key, which no client can use.
+// Earlier builds store only the map of values. So the expiries are the value of the empty key,
+// which no client can use.
 impl Serialize for Records {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let expiries = self
@@ -159,8 +161,8 @@ impl<'de> Deserialize<'de> for Records {
     }
 }
 
-/// On disk, these bytes begin the records of expiries: by key, and by time and key. No key begins with them, because they
-/// are not UTF-8.
+/// On disk, each expiry has two records, which begin with these bytes: one is indexed by key, and
+/// the other by time and key. No key begins with these bytes, because they are not valid UTF-8.
 const BY_KEY: u8 = 0xfe;
 const BY_TIME: u8 = 0xff;
 
@@ -176,13 +178,13 @@ fn time_of(bytes: &[u8]) -> Option<UnixMillis> {
     Some(UnixMillis(u64::from_be_bytes(*bytes.first_chunk()?)))
 }
 
-/// Returns the timer of a record that [`by_time`] has named.
+/// Returns the timer of a record whose key [`by_time`] has built.
 fn timer_of(record: &[u8]) -> Option<(UnixMillis, Op)> {
     let key = str::from_utf8(record.get(9..)?).ok()?;
     Some((time_of(&record[1..])?, Op::Expire(key.to_owned())))
 }
 
-// The same for data that is larger than memory.
+// The same state machine for data that is larger than memory.
 impl DiskState for Records {
     type Op = Op;
     type Answer = Option<i64>;

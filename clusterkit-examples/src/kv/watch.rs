@@ -21,19 +21,23 @@ use tokio::time::timeout;
 use super::records::{KvStore, Op};
 use super::{KvLimits, query_parameter};
 
-/// How often a stream without events sends its cursor, which passes the changes of other keys.
+/// How often a stream without events sends its cursor, so that the client's position advances past
+/// the changes of other keys.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// The most events in one chunk of the stream.
+/// The maximum number of events in one chunk of the stream.
 const BATCH_MAX: usize = 64;
 
-/// After so many heartbeats on a node that is not ready, the client had better ask another one.
+/// After this many heartbeats on a node that is not ready, the stream ends, so that the client can
+/// try another node.
 const UNREADY_MAX: u32 = 3;
 
-/// A stream also sends its cursor so many times while other keys fill the history once, which can take less than a heartbeat.
+/// A stream also sends its cursor this many times while changes of other keys fill the history
+/// once, which can take less than a heartbeat interval.
 const CURSORS_PER_HISTORY: usize = 8;
 
-/// What the history counts for a change besides its key and its value, in bytes.
+/// The overhead that the history charges for a change, in addition to its key and its value, in
+/// bytes.
 const CHANGE_BYTES: usize = 200;
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -54,7 +58,7 @@ pub(super) async fn watch<S: KvStore>(
     headers: HeaderMap,
     caller: Option<Extension<Caller>>,
 ) -> Response {
-    // Subscribers must leave connections for writes.
+    // Subscribers must not take the connection slots that writes need.
     let permit = match caller
         .map(|caller| replica.cluster().admit_waiting(&caller))
         .transpose()
@@ -81,7 +85,8 @@ pub(super) async fn watch<S: KvStore>(
     (HEAD, body).into_response()
 }
 
-/// Tells the client to try again. An `EventSource` gives up after any status but 200, so it gets an empty stream.
+/// Tells the client to try again. An `EventSource` gives up after any status but 200, so it gets an
+/// empty stream.
 fn unavailable(headers: &HeaderMap, reason: &str) -> Response {
     if is_event_source(headers) {
         return (HEAD, format!(": {reason}\nretry: 1000\n")).into_response();
@@ -97,7 +102,8 @@ fn is_event_source(headers: &HeaderMap) -> bool {
     accept.is_some_and(|types| types.contains(EVENT_STREAM))
 }
 
-/// Subscribes after the event with this `id`, which the request has in `field`.
+/// Subscribes after the event with this `id`. `field` names the part of the request that contained
+/// the id.
 async fn resume<S: KvStore>(
     replica: &Replica<S>,
     field: &str,
@@ -112,7 +118,8 @@ async fn resume<S: KvStore>(
     }
 }
 
-/// Returns a filter that passes the keys with `prefix`, and one other change after every `skipped_max` bytes of them.
+/// Returns a filter that passes the changes of keys with `prefix`, and one other change after every
+/// `skipped_max` bytes of skipped changes.
 fn filter(prefix: String, skipped_max: usize) -> impl Fn(&Change) -> bool {
     let skipped = AtomicUsize::new(0);
     move |change| {
@@ -133,7 +140,8 @@ struct Watcher {
     cluster: ClusterKit,
     prefix: String,
     id_max_len: usize,
-    /// Whether the client gets the events `reset` and `cursor`. A page sees neither a status nor an id without an event.
+    /// Whether the client is a web page, which gets the events `reset` and `cursor`. A page sees
+    /// neither an HTTP status nor an id that comes without an event.
     is_page: bool,
     /// The number of heartbeats in a row at which the node was not ready.
     unready: u32,
@@ -141,7 +149,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Also returns the first part of the stream.
+    /// Opens the watcher, and returns it with the first part of the stream.
     async fn open<S: KvStore>(
         replica: &Replica<S>,
         limits: KvLimits,
@@ -188,7 +196,8 @@ impl Watcher {
         Ok((watcher, first))
     }
 
-    /// Returns the next part of the stream. After its end, the client connects again, and learns the reason.
+    /// Returns the next part of the stream, or `None` at its end. The client then reconnects, and
+    /// learns the reason.
     async fn next(&mut self) -> Option<String> {
         if self.has_ended {
             return None;
@@ -205,7 +214,8 @@ impl Watcher {
             {
                 return self.with_id(&format!("data: {data}\n")).await.ok();
             }
-            // The cursor passes the filtered changes of a batch only at its end.
+            // The cursor advances past the filtered changes of a batch only at the end of that
+            // batch.
             next = self.feed.next().now_or_never();
             has_skipped = true;
         }
@@ -218,7 +228,8 @@ impl Watcher {
         self.heartbeat().await.ok()
     }
 
-    /// Without data, this sets the client's `Last-Event-ID`, but is no event.
+    /// Returns a heartbeat. A message without data sets the client's `Last-Event-ID`, but is not an
+    /// event.
     async fn heartbeat(&mut self) -> Result<String, Error> {
         let fields = if self.is_page {
             "event: cursor\ndata: {}\n"

@@ -1,4 +1,5 @@
-//! One bad disk, volume or clock, on real files: what is kept, and what the status says.
+//! Tests with one bad disk, volume or clock, on real files: which data is kept, and what the status
+//! says.
 
 mod liveness;
 
@@ -193,7 +194,8 @@ impl Site {
         self.status(|status| status.state == "healthy").await;
     }
 
-    /// Takes the WAL back to `earlier`, as a power failure does that also costs the file which would reveal it.
+    /// Reverts the WAL to `earlier`, and deletes the file that would reveal the loss, as a power
+    /// failure can.
     fn lose_wal_end_unnoticed(&self, index: usize, earlier: &[u8]) {
         fs::write(self.file(index, "replica.log"), earlier).unwrap();
         fs::remove_file(self.file(index, "replica.log.end")).unwrap();
@@ -223,7 +225,7 @@ async fn a_replica_whose_wal_has_lost_its_end_waits_for_the_intact_one() {
     assert_eq!(site.post("/kv/set?key=a").await, 200);
     site.stop(&[1, 0]).await;
     site.lose_wal_end_unnoticed(0, &earlier);
-    // A clean shutdown in between vouches for nothing.
+    // A clean shutdown in between does not prove that the WAL is complete.
     for _ in 0..2 {
         site.start(&[0, 2]).await;
         let status = site
@@ -346,7 +348,7 @@ async fn writes_that_two_bad_disks_have_lost_are_set_aside_and_can_be_restored()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_that_a_restored_majority_lacks_is_set_aside() {
     let mut site = Site::form(3, Medium::Disk, |options| options).await;
-    // In this order, the copies have a replica that is in sync.
+    // With this order of shutdowns, the directories that are copied have a replica that is in sync.
     site.stop(&[2, 1, 0]).await;
     let files = site.machines[..2]
         .iter()
@@ -367,13 +369,14 @@ async fn data_that_a_restored_majority_lacks_is_set_aside() {
     for _ in 0..10 {
         assert_eq!(site.post("/kv/set?key=later").await, 200);
     }
-    // Now the intact node knows no later incarnation of the two, which would stop them.
+    // After these restarts, the intact node knows no later incarnation of the two restored nodes. A
+    // later incarnation would stop them.
     for _ in 0..2 {
         site.stop(&[0, 1]).await;
         site.start(&[0, 1]).await;
     }
     let aside = site.file(2, "aside-1.custom-data");
-    // A node that finds the divergence only after its start acts on it at the next one.
+    // A node that finds the divergence only after its start acts on it at its next start.
     until("the data is set aside", async || {
         site.launch(site.options(2)).await.unwrap().shutdown().await;
         aside.exists()

@@ -77,7 +77,8 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
             .env("PORT", users[node].port().to_string())
             .env("EXPECT", "3")
             .env("CLUSTERKIT_PARTITIONS", "4")
-            // An expired lease closes sockets too, so a pause of the machine must not cause one.
+            // An expired lease closes sockets too, so a pause of the machine must not make a lease
+            // expire.
             .env("CLUSTERKIT_PROFILE", "wan");
     });
     for port in &fleet.ports {

@@ -1,4 +1,5 @@
-//! What `kv` shows of its load without any code for it, and its restore into more partitions.
+//! Tests the load that `kv` reports without any code for that purpose, and a restore of `kv` into
+//! more partitions.
 
 use std::path::Path;
 use std::time::Duration;

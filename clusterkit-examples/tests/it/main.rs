@@ -325,7 +325,7 @@ async fn acknowledged_records_survive_the_loss_the_return_and_the_leave_of_nodes
     load(&[&two, &three], "two-", 20).await;
     verify(&[&two, &three], "three-", 30).await;
 
-    // The memory of the node is empty, so it has to copy everything before it counts.
+    // The memory of the node is empty, so it has to copy everything before it is in sync.
     let one = start(1, None, dir.path(), Medium::Memory).await;
     settled(&two, 3).await;
     let four = start(4, Some(&two), dir.path(), Medium::Memory).await;
@@ -353,7 +353,7 @@ async fn a_value_of_8_mib_is_forwarded_replicated_and_survives_a_restart() {
     let topology = one.cluster().topology();
     let key = keys.find(|key| topology.is_replica(topology.partition(key.as_bytes())));
     let key = key.unwrap();
-    // As JSON, it is larger than a forwarded body may be.
+    // Encoded as JSON, this value exceeds the size limit of a forwarded body.
     let value = "\"".repeat(VALUE_MAX_BYTES);
     let until_ok = async |node: &KvNode, request: HttpRequest| {
         let retrying = async {

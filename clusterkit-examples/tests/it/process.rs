@@ -215,7 +215,8 @@ async fn a_secured_node_that_restarts_without_its_options_opens_no_plain_port() 
     let secured = Process::run(dir.path(), &variables, &["--secure"]);
     assert_eq!(secured.address("kv"), secured.address("http"));
     drop(secured);
-    // The keys in the storage decide, not the files beside it.
+    // The keys in the storage decide whether the cluster is secured, not the files beside the
+    // storage.
     for name in ["ca.pem", "operator", "join-token"] {
         let _ = std::fs::remove_file(dir.path().join("clusterkit-data").join(name));
     }

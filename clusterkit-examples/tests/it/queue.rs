@@ -147,7 +147,8 @@ async fn a_read_from_replicas_outlasts_a_frozen_primary() {
     for depth in join_all(client.topology().partitions().map(read)).await {
         assert_eq!(depth, Ok(0));
     }
-    // A follower that waited for that primary would have given up, and the client would have tried again.
+    // A follower that waited for that primary would have given up, and the client would have tried
+    // again.
     for node in [0, 2] {
         let (_, metrics) = fleet.send(node, &HttpRequest::get("/metrics")).await;
         assert!(metrics.contains("clusterkit_call_duration_seconds_count{call=\"depth\"}"));

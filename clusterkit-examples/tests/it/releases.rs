@@ -1,7 +1,7 @@
-//! Data stored by a release opens, whole, in this build: `kv` starts on its samples in `tests/releases`, and returns all
-//! that the manifest of the sample lists, also while one member is missing. So does a new cluster after a restore of
-//! the sample's backup.
-//! `cargo xtask release` adds the samples of a release.
+//! Tests that data stored by a release opens completely in this build. `kv` starts on the samples
+//! of that release in `tests/releases`, and returns everything that the manifest of the sample
+//! lists, even while one member is missing. So does a new cluster after a restore of the sample's
+//! backup. `cargo xtask release` adds the samples of a release.
 #![allow(
     clippy::print_stderr,
     reason = "a failure shows its sample and the logs"
@@ -35,7 +35,8 @@ const FORMAT_1: &str = "f3c2f78";
 /// The samples of the agent, of `resp` and of `clusterkit-sqlite`, which have tests of their own.
 const OTHER_PROGRAMS: [&str; 3] = ["objects", "resp", "sqlite"];
 
-/// How many samples run at once with a member missing. They mostly wait until the cluster has failed it over.
+/// How many samples run at once with a member missing. They spend most of their time waiting for
+/// the failover from that member.
 const SAMPLES_AT_ONCE: usize = 3;
 
 /// The variable that names a `kv` for another platform, which then opens the samples.
@@ -43,7 +44,8 @@ const OTHER_KV: &str = "RELEASES_KV";
 
 const ETCD: &str = "CLUSTERKIT_ETCD";
 
-/// The variables of a sample's command lines that are not passed on. The nodes listen on ports that the system chooses.
+/// The variables of a sample's command lines that are not passed on. The nodes listen on ports that
+/// the system chooses.
 const NOT_PASSED: &[&str] = &["HTTP_ADDR", "KV_PORT", "JOIN_ADDR", ETCD];
 
 /// The `.json` of a sample. A field that no check reads fails the test.
@@ -141,7 +143,8 @@ impl Sample {
     fn migrate(&mut self) {
         let out = self.temporary.path().join("migrated");
         let mut cargo = Command::new(env!("CARGO"));
-        // They describe this package. Build scripts that see them run again, and with them the build.
+        // These variables describe this package. Build scripts that see them would run again, and
+        // cause a rebuild.
         for (name, _) in std::env::vars() {
             let prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"];
             if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
@@ -190,7 +193,8 @@ impl Cluster {
         }
     }
 
-    /// Starts nodes together: below the floor of the feature level, a start ends only when a quorum runs.
+    /// Starts nodes concurrently, because below the floor of the feature level, a node finishes
+    /// starting only when a quorum runs.
     async fn add(&mut self, folder: &Path, command_lines: &[String], etcd: Option<&str>) {
         for command_line in command_lines {
             let discovery = etcd.map_or(Discovery::Seeds(&self.addresses), Discovery::Etcd);
@@ -229,7 +233,7 @@ impl Node {
         kv.envs(variables.filter(|(name, _)| !NOT_PASSED.contains(name)))
             .envs([("HTTP_ADDR", port.address().as_str()), ("KV_PORT", "0")])
             .envs([("NO_COLOR", "1"), ("RUST_LOG", "info,openraft=warn")])
-            // No guard of the samples is alive.
+            // No process that held a lock guard in the samples is still alive.
             .env("CLUSTERKIT_LOCK_GRACE_MS", "0")
             .current_dir(folder);
         // Only a new node must name its cluster.
@@ -370,7 +374,7 @@ fn samples(on_etcd: bool) -> Vec<(Sample, Manifest)> {
     found
 }
 
-/// Returns those of [`samples`] that have a backup.
+/// Returns the [`samples`] that have a backup.
 fn backups(on_etcd: bool) -> Vec<(Sample, Manifest)> {
     let mut found = samples(on_etcd);
     found.retain(|(sample, _)| sample.folder.join("backup").is_dir());
@@ -378,8 +382,9 @@ fn backups(on_etcd: bool) -> Vec<(Sample, Manifest)> {
     found
 }
 
-/// Starts the nodes in `folder`, and checks that they return all that `manifest` lists. Then overwrites some of it,
-/// and kills the nodes. Returns the manifest of what they have stored by then.
+/// Starts the nodes in `folder`, and checks that they return all that `manifest` lists. Then
+/// overwrites some of it, and kills the nodes. Returns the manifest of what they have stored by
+/// then.
 async fn check(folder: &Path, manifest: &Manifest, etcd: Option<&str>) -> Manifest {
     eprintln!("checking {}", folder.display());
     let mut manifest = manifest.clone();
@@ -390,7 +395,8 @@ async fn check(folder: &Path, manifest: &Manifest, etcd: Option<&str>) -> Manife
         check_cluster(api, &manifest).await;
     }
     for (name, token) in &mut manifest.lock_tokens {
-        // However old the sample is: the primary of a new epoch waits a whole time to live.
+        // The lock is still held, however old the sample is, because the primary of a new epoch
+        // waits for a whole time to live.
         assert_eq!(
             acquire(&apis[0], name, *token).await.status(),
             409,
@@ -405,8 +411,8 @@ async fn check(folder: &Path, manifest: &Manifest, etcd: Option<&str>) -> Manife
     manifest
 }
 
-/// Starts all nodes in `folder` but the first, and checks that they return all that `manifest` lists and accept writes.
-/// Then starts the first node, which must catch up.
+/// Starts all nodes in `folder` but the first, and checks that they return all that `manifest`
+/// lists and accept writes. Then starts the first node, which must catch up.
 async fn check_with_member_missing(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
     eprintln!("checking {} with a member missing", folder.display());
     let mut manifest = manifest.clone();
@@ -420,7 +426,8 @@ async fn check_with_member_missing(folder: &Path, manifest: &Manifest, etcd: Opt
     }
     check_records(&apis, &manifest).await;
     overwrite(&apis, &mut manifest).await;
-    // The first releases had no request ids, so the missing member must not hold back the feature level.
+    // The first releases had no request ids, so the missing member must not hold back the feature
+    // level.
     let increment = HttpRequest::post("/kv/incr?key=counted").header("idempotency-key", "once");
     for api in &apis {
         let response = api.send(increment.clone()).await;
@@ -436,7 +443,8 @@ async fn check_with_member_missing(folder: &Path, manifest: &Manifest, etcd: Opt
     returned.get("/v1/ready").await;
 }
 
-/// Restores the backup in `folder` into a new cluster, and checks that it returns the data that `manifest` lists.
+/// Restores the backup in `folder` into a new cluster, and checks that it returns the data that
+/// `manifest` lists.
 async fn check_backup(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
     eprintln!("restoring the backup in {}", folder.display());
     let empty = tempfile::tempdir().unwrap();
@@ -444,7 +452,7 @@ async fn check_backup(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
     let backups = BackupClient::new(&cluster.addresses);
     backups.restore(folder.join("backup")).await.unwrap();
     let mut manifest = manifest.clone();
-    // Revisions are those of the new cluster.
+    // The new cluster assigns its own revisions.
     manifest
         .data
         .values_mut()
@@ -452,8 +460,9 @@ async fn check_backup(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
     let apis = cluster.apis();
     check_contents(&apis, &manifest).await;
     for (name, token) in &manifest.lock_tokens {
-        // The new cluster can have the epoch of the grant, which then expires, and the clock alone makes the next token
-        // higher. Only the state itself shows that the token was restored.
+        // The new cluster can have the same epoch as the grant. The grant then expires, and the
+        // clock alone makes the next token higher. So only the state itself shows that the token
+        // was restored.
         let again = empty.path().join(format!("backup-{token}"));
         backups.backup(&again).await.unwrap();
         let has_token = |file: &Vec<u8>| file.windows(8).any(|bytes| bytes == token.to_be_bytes());
@@ -462,17 +471,18 @@ async fn check_backup(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
     }
 }
 
-/// Requests the lock `name` for another holder than that of `token`.
+/// Requests the lock `name` for a holder other than the holder of `token`.
 async fn acquire(api: &Api<'_>, name: &str, token: u64) -> HttpResponse {
     let name = escape(name);
     let path = format!("/locks/acquire?name={name}&holder=after-{token}&ttl_ms=3600000");
     api.send(HttpRequest::post(path)).await
 }
 
-/// Releases the lock `name` with its stored `token`, and returns the higher token of the next holder.
+/// Releases the lock `name` with its stored `token`, and returns the higher token of the next
+/// holder.
 async fn take_over(api: &Api<'_>, name: &str, token: u64) -> u64 {
     let release = format!("/locks/release?name={}&token={token}", escape(name));
-    // A repeated release gets 409, so the next grant is what shows its success.
+    // A repeated release gets 409, so only the next grant shows that the release succeeded.
     api.send(HttpRequest::post(release)).await;
     let granted = acquire(api, name, token).await;
     assert_eq!(granted.status(), 200, "{name}: {}", text(&granted));
@@ -493,7 +503,8 @@ async fn check_contents(apis: &[Api<'_>], manifest: &Manifest) {
     }
     check_records(apis, manifest).await;
 
-    // Every replica has its records, and no others. An expired record is counted until its timer has fired.
+    // Every replica has its records, and no others. An expired record is counted until its timer
+    // has fired.
     let factor = manifest.config.get("replication_factor");
     let factor = factor.map_or(3, |factor| factor.as_u64().unwrap());
     let expected = factor.min(apis.len() as u64) * manifest.records.len() as u64;
@@ -508,7 +519,8 @@ async fn check_contents(apis: &[Api<'_>], manifest: &Manifest) {
     .await;
 }
 
-/// Checks that the log goes on where it ended, and that records can be overwritten. Adds the writes to `manifest`.
+/// Checks that the log continues where it ended, and that records can be overwritten. Adds the
+/// writes to `manifest`.
 async fn overwrite(apis: &[Api<'_>], manifest: &mut Manifest) {
     let write = HttpRequest::new(Method::Put, "/v1/data/written-later").body("yes");
     let written: Value = apis[0].send(write).await.json("").unwrap();
@@ -606,7 +618,8 @@ async fn the_data_of_every_release_opens_whole() {
     }
 }
 
-/// `OnDisk` migrates its file in place, so the second start finds another format than the first.
+/// `OnDisk` migrates its file in place, so the second start finds a different format from the first
+/// start.
 #[tokio::test]
 async fn the_database_of_every_release_opens_whole_and_again_after_a_kill() {
     let mut databases = samples(false);
@@ -686,7 +699,7 @@ async fn the_data_of_format_1_opens_whole_after_its_migration() {
         let mut sample = Sample::unpack(FORMAT_1, &name);
         sample.migrate();
         check(&sample.folder, &manifest, None).await;
-        // Two members have no quorum without each other.
+        // A cluster of two members has no quorum while one of them is missing.
         if manifest.nodes.len() > 2 {
             let mut sample = Sample::unpack(FORMAT_1, &name);
             sample.migrate();

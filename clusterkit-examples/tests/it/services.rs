@@ -1,4 +1,5 @@
-//! The routes for increments, expiry, the change feed and locks, on each store and through any node.
+//! The routes for increments, expiry, the change feed and locks, on each store and through any
+//! node.
 
 use std::time::Duration;
 

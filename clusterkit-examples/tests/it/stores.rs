@@ -12,7 +12,7 @@ use crate::fleet::{Fleet, NODES, send_to_any};
 
 const KEYS: usize = 48;
 
-/// Also returns the ports on which the nodes serve keys.
+/// Starts the nodes, and returns them with the ports on which they serve keys.
 fn start() -> (Fleet, [ReservedPort; NODES]) {
     let ports = [(); NODES].map(|()| ReservedPort::any());
     let fleet = Fleet::start(env!("CARGO_BIN_EXE_kv"), |kv, node, _| {
@@ -75,8 +75,8 @@ async fn all_nodes_are_killed_and_one_store_file_is_an_old_copy_afterwards() {
     let backup = fleet.dir.path().join("backup");
     for old in 0..NODES {
         let value = format!("written after the copy of node {old} was made");
-        // The copy is made from the process that also makes the later writes. For the last node, it
-        // is made from the process before that one.
+        // The store is copied while the process runs that also makes the later writes. For the last
+        // node, it is copied while the previous process runs.
         copy(&store(&fleet, old), &backup);
         if old + 1 == NODES {
             fleet.kill_all();

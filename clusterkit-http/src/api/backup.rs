@@ -1,5 +1,5 @@
-//! The documents of `/v1/backup`. Backups store some of them, so the manual's page "Storage and wire formats" applies: `clusterkit-client` writes and
-//! reads the files.
+//! The documents of `/v1/backup`. Backups store some of them, so the manual's page "Storage and
+//! wire formats" applies: `clusterkit-client` writes and reads the files.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,13 @@ use super::placement::ConfigDocument;
 /// The version of the backup format that this build writes and reads.
 pub const FORMAT: u32 = 1;
 
-/// The key of custom data that exists while a restore is unfinished. Its value is a [`RestoreMarker`].
+/// The key of custom data that exists while a restore is unfinished. Its value is a
+/// [`RestoreMarker`].
 pub const RESTORE_KEY: &str = clusterkit_core::state::RESTORE_KEY;
 
-/// An uploaded snapshot may begin with this byte and a big-endian number of 32 bits: the number of partitions in the backup.
-/// The partition then takes only its own keys from the snapshot that follows, which is that of its parent.
+/// An uploaded snapshot may begin with this byte and a big-endian 32-bit number: the number of
+/// partitions in the backup. The snapshot that follows then belongs to the partition's parent, and
+/// the partition takes only its own keys from it.
 pub const SPLIT_PREFIX: u8 = 0xff;
 
 /// `GET /v1/backup`: the manifest of a backup that begins now.
@@ -31,7 +33,7 @@ pub struct ManifestDocument {
     pub format: u32,
     /// The id of the cluster.
     pub cluster: ClusterId,
-    /// Its epoch. 0 in the backups of release 0.1.3 and earlier.
+    /// The epoch of the cluster. 0 in the backups of release 0.1.3 and earlier.
     #[serde(default)]
     pub epoch: Epoch,
     /// When the backup began, in the form of RFC 3339.
@@ -83,9 +85,11 @@ pub struct UploadDocument {
 pub struct RestoreMarker {
     /// The id of the backup.
     pub backup: String,
-    /// The partitions below this number are restored. `None`: the cluster is not known to be empty yet.
+    /// The partitions below this number are restored. `None`: the cluster is not known to be empty
+    /// yet.
     pub restored: Option<u32>,
-    /// The random number of the run that has written the marker. Primaries install no snapshots of other runs.
+    /// The random id of the restore run that has written the marker. Primaries install no snapshots
+    /// of other runs.
     pub run: u64,
     /// Whether the restore deletes the data that the cluster had.
     pub overwrite: bool,
@@ -110,13 +114,14 @@ impl RestoreMarker {
     }
 }
 
-/// Returns the body of `GET /v1/backup/data`: keys and values in turn, each after its big-endian length of 32 bits.
+/// Returns the body of `GET /v1/backup/data`: alternating keys and values, each prefixed with its
+/// length as a big-endian 32-bit number.
 #[must_use]
 pub fn encode_custom_data(state: &ClusterState) -> Bytes {
     let mut encoded = Vec::new();
     for (key, entry) in state.data_with_prefix("") {
         for field in [key.as_bytes(), &entry.value[..]] {
-            // The state limits keys and values to far less.
+            // The state limits keys and values to far less than 4 GiB.
             encoded.put_u32(u32::try_from(field.len()).unwrap_or(u32::MAX));
             encoded.extend_from_slice(field);
         }

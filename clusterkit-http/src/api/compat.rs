@@ -1,7 +1,7 @@
 //! The documents of the Go releases.
 //!
-//! Clients, scripts and dashboards read them. Fields may be added, but never renamed or removed. The field order is
-//! that of the Go releases. `routes/go_api.rs` builds most of the documents.
+//! Clients, scripts and dashboards read them. Fields may be added, but never renamed or removed.
+//! The field order is that of the Go releases. `routes/go_api.rs` builds most of the documents.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +58,8 @@ pub struct DetailedHealthDocument {
     pub partition_count: usize,
     /// `Leader`, `Follower`, `Candidate`, `Learner`, `Observer`, `Joining` or `Shutdown`.
     pub raft_state: String,
-    /// Time at which this node last applied an entry or received a message from the leader, RFC 3339.
+    /// Time at which this node last applied an entry or received a message from the leader,
+    /// RFC 3339.
     pub last_sync: String,
     /// Time since the process started, in the format of Go.
     pub uptime: String,
@@ -88,7 +89,8 @@ pub struct MetricsDocument {
     pub request_count: u64,
     /// Number of responses with status 400 or above.
     pub error_count: u64,
-    /// Time at which this node last applied an entry or received a message from the leader, RFC 3339.
+    /// Time at which this node last applied an entry or received a message from the leader,
+    /// RFC 3339.
     pub last_sync: String,
     /// Whether this node is the Raft leader.
     pub is_leader: bool,
@@ -311,7 +313,8 @@ pub struct HashConfigDocument {
     /// The seed; absent for `md5`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub seed: Option<u64>,
-    /// `modulo` or `multiply_shift`: how the hash is reduced to a partition. Absent for `md5`, which uses modulo.
+    /// `modulo` or `multiply_shift`: how the hash is reduced to a partition. Absent for `md5`,
+    /// which uses modulo.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub reduce: Option<String>,
 }
@@ -353,7 +356,8 @@ pub struct JoinReplyDocument {
 }
 
 impl JoinReplyDocument {
-    /// Creates the response for the node `node_id`, which has joined `cluster_id` with `node_count` nodes.
+    /// Creates the response for the node `node_id`, which has joined `cluster_id` with `node_count`
+    /// nodes.
     #[must_use]
     pub fn new(cluster_id: String, node_count: usize, node_id: String) -> Self {
         Self {

@@ -1,5 +1,5 @@
-//! [`TopologyDelta`]: the difference between two topologies, which a watch sends in place of the whole document
-//! (`topology`).
+//! [`TopologyDelta`]: the difference between two topologies, which a watch sends in place of the
+//! whole document (`topology`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::topology::MemberDocument;
 
-/// The event `delta` of `GET /v1/watch`. It names nodes by Raft id, because positions in the node table shift.
+/// The event `delta` of `GET /v1/watch`. It names nodes by Raft id, because positions in the node
+/// table shift.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TopologyDelta {
@@ -34,15 +35,16 @@ pub struct TopologyDelta {
     pub(crate) rows: Vec<Row>,
 }
 
-/// `[partition, epoch, primary, replicas, behind, joining]`: an array, because field names would double its size.
+/// `[partition, epoch, primary, replicas, behind, joining]`: an array, because field names would
+/// double its size.
 pub(crate) type Row = (PartitionId, Epoch, Option<RaftId>, Ids, Ids, Ids);
 type Ids = Vec<RaftId>;
 
 impl TopologyDelta {
     /// Returns the delta that turns `base` into `next`.
     ///
-    /// Returns `None` if the whole document should be sent instead: a cluster-wide setting or more than half of the
-    /// partitions have changed.
+    /// Returns `None` if the whole document should be sent instead: a cluster-wide setting or more
+    /// than half of the partitions have changed.
     #[must_use]
     pub fn between(base: &Topology, next: &Topology) -> Option<Self> {
         if settings(base) != settings(next) {
@@ -74,8 +76,8 @@ impl TopologyDelta {
     /// Returns the topology that results from `base`.
     ///
     /// # Errors
-    /// [`ConfigError`] if `base` has another cluster id or epoch than this delta expects, or if a row names a
-    /// partition or node that does not exist. Fetch the whole topology then.
+    /// [`ConfigError`] if `base` has another cluster id or epoch than this delta expects, or if a
+    /// row names a partition or node that does not exist. Fetch the whole topology then.
     pub fn apply(&self, base: &Topology) -> Result<Topology, ConfigError> {
         if self.cluster != base.cluster() {
             return Err(ConfigError::new("cluster", self.cluster, base.cluster()));

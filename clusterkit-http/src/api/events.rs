@@ -50,12 +50,13 @@ pub struct EventDocument {
     /// The event as a sentence.
     #[serde(default)]
     pub text: String,
-    /// With `partition_lost`: all partitions that this log entry marks as lost. `data` repeats the last of them.
+    /// With `partition_lost`: all partitions that this log entry marks as lost. `data` repeats the
+    /// last of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<Details>"))]
     pub lost: Vec<PartitionLost<String>>,
-    /// The kind of the event (`type` in JSON) and its details (`data`), with the ids of nodes. `None` for a
-    /// kind that this build does not know.
+    /// The kind of the event (`type` in JSON) and its details (`data`), with the ids of nodes.
+    /// `None` for a kind that this build does not know.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schemars(with = "Option<KindSchema>"))]
     pub kind: Option<EventKind<String, String>>,
@@ -76,14 +77,15 @@ struct KindSchema {
 type Details = std::collections::BTreeMap<String, serde_json::Value>;
 
 impl EventDocument {
-    /// Splits `events` into those that share a document: the losses of one log entry, and each other event alone.
+    /// Splits `events` into groups that share a document. The losses of one log entry form one
+    /// group, and every other event is a group of its own.
     pub fn groups(events: &[Arc<Event>]) -> impl DoubleEndedIterator<Item = &[Arc<Event>]> {
         let is_loss = |event: &Event| matches!(event.kind, EventKind::PartitionLost(_));
         events.chunk_by(move |a, b| a.index == b.index && is_loss(a) && is_loss(b))
     }
 
-    /// Creates the document for one of [`Self::groups`], with the ids of the nodes from `state`. An empty group has
-    /// none.
+    /// Creates the document for one of [`Self::groups`], with the ids of the nodes from `state`.
+    /// Returns `None` for an empty group.
     #[must_use]
     pub fn new(group: &[Arc<Event>], state: &ClusterState) -> Option<Self> {
         let event = group.last()?;

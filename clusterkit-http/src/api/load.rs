@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::text::rfc3339;
 
-/// The number of steps and of keys in a [`LoadDocument`].
+/// The maximum numbers of steps and of keys in a [`LoadDocument`].
 const STEPS_SHOWN: usize = 50;
 const KEYS_SHOWN: usize = 20;
 
@@ -30,7 +30,8 @@ pub struct LoadDocument {
     pub age_ms: Option<u64>,
     /// The load of the busiest node. 0 without load.
     pub imbalance: f64,
-    /// The least imbalance that any placement can have: 1, or that of the hottest partition.
+    /// The lowest imbalance that any placement can have: 1, or the imbalance that the hottest
+    /// partition causes by itself.
     pub bound: f64,
     /// The traffic of all nodes.
     pub total: TrafficDocument,
@@ -61,7 +62,7 @@ pub struct TrafficDocument {
     pub busy: f64,
     /// The median latency. `None` without requests, and for a partition.
     pub p50_ms: Option<f64>,
-    /// The latency that 99 % of the requests stay within.
+    /// The 99th percentile of the latency.
     pub p99_ms: Option<f64>,
 }
 
@@ -72,17 +73,18 @@ pub struct TrafficDocument {
 pub struct NodeLoadDocument {
     /// The id of the node.
     pub node: String,
-    /// The load of its present primaries. Unlike `traffic`, it shows a handover at once.
+    /// The load of the node's current primaries. Unlike `traffic`, it shows a handover at once.
     pub load: f64,
     /// The number of its primaries.
     pub primaries: usize,
-    /// What it has measured. `None` if it has not reported.
+    /// The traffic that the node has measured. `None` if it has not reported.
     pub traffic: Option<TrafficDocument>,
     /// The size of its replicas, if it is known.
     pub stored_bytes: Option<u64>,
     /// How many bytes of replicas it can hold, if that is known.
     pub capacity_bytes: Option<u64>,
-    /// Whether it gets new replicas only if no other node can take them.
+    /// Whether the node is nearly full, so that it gets new replicas only if no other node can take
+    /// them.
     pub nearly_full: bool,
     /// Why it is hot. `None` if it is not.
     pub cause: Option<CauseDocument>,
@@ -95,7 +97,7 @@ pub struct NodeLoadDocument {
 pub struct CauseDocument {
     /// The name of the cause, such as `hot_key` or `off`. Later versions may add names.
     pub code: String,
-    /// The same for people.
+    /// A human-readable description of the cause.
     pub text: String,
 }
 
@@ -121,9 +123,10 @@ pub struct PartitionLoadDocument {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeyLoadDocument {
-    /// A hash of the key, which only its node can compute.
+    /// A hash of the key, which only the node that serves the key can compute.
     pub id: String,
-    /// Its first 64 bytes. Only in `GET /v1/load/keys`, and only if the application allows it.
+    /// The first 64 bytes of the key. Only in `GET /v1/load/keys`, and only if the application
+    /// allows it.
     pub name: Option<String>,
     /// Its partition.
     pub partition: PartitionId,
@@ -172,19 +175,19 @@ pub struct StepDocument {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LoadPlanDocument {
-    /// The plan that takes the steps. `None` in a preview, or if there is nothing to do.
+    /// The plan that carries out the steps. `None` in a preview, or if there is nothing to do.
     pub plan: Option<PlanId>,
     /// The steps.
     pub steps: Vec<StepDocument>,
-    /// The bytes that they copy. `None` if a size is not known.
+    /// The number of bytes that the steps copy. `None` if a size is not known.
     pub bytes: Option<u64>,
-    /// Why the balancer takes no step for load now.
+    /// The reason why the balancer currently takes no step to balance the load.
     pub waits: Option<CauseDocument>,
     /// The effect on each node.
     pub nodes: Vec<OutlookDocument>,
 }
 
-/// The effect of a plan on one node, by the last 12 samples.
+/// The effect of a plan on one node, estimated from the last 12 samples.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -280,7 +283,8 @@ impl StepDocument {
 }
 
 impl LoadDocument {
-    /// Creates the document with at most `limit` partitions. `round` is the next one.
+    /// Creates the document with at most `limit` partitions. `round` is the next round of the
+    /// balancer.
     #[must_use]
     pub fn new(
         state: &ClusterState,

@@ -1,8 +1,9 @@
 //! All JSON documents that ClusterKit sends or receives. No other module defines any.
 //!
-//! [`compat`] has the exact documents of the Go releases, [`v1`] has those of the current API, and [`Problem`] is the
-//! error document. The documents are plain data. Only [`TopologyDocument`] and [`TopologyDelta`] can be converted
-//! back, to a [`clusterkit_core::topology::Topology`].
+//! [`compat`] has the exact documents of the Go releases, [`v1`] has the documents of the current
+//! API, and [`Problem`] is the error document. The documents are plain data. Only
+//! [`TopologyDocument`] and [`TopologyDelta`] can be converted back, to a
+//! [`clusterkit_core::topology::Topology`].
 
 pub mod backup;
 pub mod compat;

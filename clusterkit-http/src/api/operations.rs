@@ -31,7 +31,8 @@ pub struct PauseDocument {
     /// The operator, if known.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub by: Option<String>,
-    /// What would move if the work were resumed. Only `GET /v1/pauses` reports it, because it needs a plan.
+    /// What would move if the work were resumed. Only `GET /v1/pauses` reports it, because it needs
+    /// a plan.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub held: Option<HeldDocument>,
 }
@@ -118,8 +119,8 @@ pub struct OperationsDocument {
     pub operations: Vec<OperationDocument>,
     /// Number of operations omitted because of `limit`.
     pub left_off: usize,
-    /// Whether re-replication is suspended because too many nodes are down. Only the leader knows this; other nodes
-    /// return `None`.
+    /// Whether re-replication is suspended because too many nodes are down. Only the leader knows
+    /// this; other nodes return `None`.
     pub protected: Option<bool>,
     /// The work that an operator has paused.
     pub paused: Vec<PauseDocument>,
@@ -163,19 +164,22 @@ impl RecoveryRequest {
     }
 }
 
-/// The response to `POST /v1/recovery`: the cluster continues without the lost nodes once `node` has restarted.
+/// The response to `POST /v1/recovery`: the cluster continues without the lost nodes once `node`
+/// has restarted.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RecoveryDocument {
     /// The responding node.
     pub node: NodeId,
-    /// The partitions whose latest writes are lost, because only the lost nodes had in-sync replicas.
+    /// The partitions whose latest writes are lost, because only the lost nodes had in-sync
+    /// replicas.
     pub partitions: Vec<PartitionId>,
-    /// Those of them that are lost entirely, because only the lost nodes had replicas.
+    /// The subset of `partitions` that is lost entirely, because only the lost nodes had replicas.
     #[serde(default)]
     pub without_copy: Vec<PartitionId>,
-    /// When the node was last in contact with the cluster, RFC 3339. It does not know what has changed since.
+    /// When the node was last in contact with the cluster, RFC 3339. It does not know what has
+    /// changed since.
     #[serde(default)]
     pub known_at: String,
 }
@@ -286,7 +290,8 @@ impl From<&Operation> for OperationDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BlockerDocument {
-    /// The blocker. In JSON, the field `blocker` has its name, and its values are fields next to it.
+    /// The blocker. In JSON, the field `blocker` has its name, and its values are fields next to
+    /// it.
     #[serde(flatten)]
     pub blocker: Blocker,
     /// The blocker as a sentence.

@@ -1,7 +1,7 @@
 //! The documents about placement: rebalance and its preview, explanations, and runtime changes.
 //!
-//! Reasons, limits (placement constraints) and loads are values of `clusterkit_core::explain`. Reasons and limits are
-//! sent together with their text.
+//! Reasons, limits (placement constraints) and loads are values of `clusterkit_core::explain`.
+//! Reasons and limits are sent together with their text.
 
 use clusterkit_core::config::{ClusterConfig, ConfigChange, WritePolicy};
 use clusterkit_core::event::{PlanTrigger, Role};
@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::text::rfc3339;
 
-/// The response to `POST /v1/rebalance`: the moves of the plan. With `dry_run`, the moves are not applied.
+/// The response to `POST /v1/rebalance`: the moves of the plan. With `dry_run`, the moves are not
+/// applied.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -23,8 +24,8 @@ pub struct RebalanceDocument {
     pub dry_run: bool,
     /// The epoch on which the placement was computed.
     pub epoch: Epoch,
-    /// The id of the placement. A request with this id in `apply` applies exactly this placement. `None` for the
-    /// preview of another change.
+    /// The id of the placement. A request with this id in `apply` applies exactly this placement.
+    /// `None` for the preview of another change.
     #[serde(default)]
     pub id: Option<PreviewId>,
     /// The plan; `None` for a dry run, or if nothing has to be moved.
@@ -33,7 +34,8 @@ pub struct RebalanceDocument {
     pub moves: Vec<MoveDocument>,
     /// Number of replica transfers.
     pub copies: usize,
-    /// The proven minimum of transfers for any placement under the same constraints; `None` without a proof.
+    /// The proven minimum of transfers for any placement under the same constraints; `None` without
+    /// a proof.
     #[serde(default)]
     pub minimum: Option<usize>,
     /// All replicas that are added or deleted.
@@ -42,7 +44,8 @@ pub struct RebalanceDocument {
     /// All changes of a primary.
     #[serde(default)]
     pub primary_changes: Vec<PrimaryChange>,
-    /// For each node, its number of replicas and primaries before and after the plan, and the target.
+    /// For each node, its number of replicas and primaries before and after the plan, and the
+    /// target.
     #[serde(default)]
     pub nodes: Vec<NodeLoad>,
     /// The constraints that restrict the placement.
@@ -150,13 +153,14 @@ pub struct ExplainDocument {
     pub node: Option<NodeId>,
     /// The reasons for the current placement, from a plan that was computed for this request.
     pub present: ExplanationDocument,
-    /// The reasons for the last move, from the newest committed plan that affected the partition or node; `None` if the
-    /// responding node retains no such plan.
+    /// The reasons for the last move, from the newest committed plan that affected the partition or
+    /// node; `None` if the responding node retains no such plan.
     pub recorded: Option<ExplanationDocument>,
     /// The responding node retains all plans after this Raft log index; 0 means the whole log.
     #[serde(default)]
     pub recorded_after: LogIndex,
-    /// The last step of the balancer or of an operator that affected the partition or node, among the last 1,024.
+    /// The last step of the balancer or of an operator that affected the partition or node, among
+    /// the last 1,024.
     #[serde(default)]
     pub last_step: Option<super::load::StepDocument>,
     /// All reasons, with one sentence per line.
@@ -164,7 +168,8 @@ pub struct ExplainDocument {
 }
 
 impl ExplainDocument {
-    /// Creates the explanation for `partition` and `node`. The node retains all plans after the index `after`.
+    /// Creates the explanation for `partition` and `node`. The node retains all plans after the
+    /// index `after`.
     #[must_use]
     pub fn new(
         partition: Option<PartitionId>,
@@ -216,7 +221,8 @@ pub struct ExplanationDocument {
     pub trigger_node: Option<NodeId>,
     /// Number of replica transfers in the plan.
     pub copies: usize,
-    /// The proven minimum of transfers for any placement under the same constraints; `None` without a proof.
+    /// The proven minimum of transfers for any placement under the same constraints; `None` without
+    /// a proof.
     pub minimum: Option<usize>,
     /// The reasons that apply to the cluster and to the requested node.
     pub reasons: Vec<ReasonDocument>,
@@ -276,7 +282,8 @@ pub struct PlanDocument {
     pub trigger_node: Option<NodeId>,
     /// Number of replica transfers in the plan.
     pub copies: usize,
-    /// The proven minimum of transfers for any placement under the same constraints; `None` without a proof.
+    /// The proven minimum of transfers for any placement under the same constraints; `None` without
+    /// a proof.
     pub minimum: Option<usize>,
     /// Number of partitions whose primary changes.
     pub primary_changes: usize,
@@ -383,7 +390,7 @@ pub struct ConfigDocument {
     /// The settings that `POST /v1/config` changes. In JSON, their fields are next to those above.
     #[serde(flatten)]
     pub changeable: ConfigChange,
-    /// Further settings that it changes. A backup does not have them.
+    /// Further settings that `POST /v1/config` changes. A backup does not include them.
     #[serde(flatten)]
     pub policy: WritePolicy,
 }

@@ -83,7 +83,7 @@ pub enum ProblemCode {
     PeerUnavailable,
     /// 415: a gRPC method does not support the content type or the compression.
     UnsupportedMediaType,
-    /// 422: an earlier command has the same request id, but another input.
+    /// 422: an earlier command has the same request id, but a different input.
     RequestIdReused,
     /// 507: a disk is full, so only deletes are written.
     DiskFull,

@@ -128,7 +128,8 @@ impl CreatedToken {
 #[serde(deny_unknown_fields)]
 #[allow(clippy::exhaustive_structs, reason = "a request: callers build it")]
 pub struct RotationRequest {
-    /// For how many seconds clients still trust the previous CA. Default: 30 days. Use 0 if its key is compromised.
+    /// For how many seconds clients still trust the previous CA. Default: 30 days. Use 0 if its key
+    /// is compromised.
     #[serde(default)]
     pub overlap_s: Option<u64>,
 }
@@ -138,8 +139,8 @@ pub struct RotationRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RotationDocument {
-    /// Until when clients still trust the previous CA, RFC 3339. Null if it is no longer trusted: create new tokens
-    /// then.
+    /// Until when clients still trust the previous CA, RFC 3339. Null if it is no longer trusted:
+    /// create new tokens then.
     pub former_until: Option<String>,
 }
 

@@ -26,7 +26,8 @@ pub struct StatusDocument {
     pub text: String,
     /// What happens next, or what the operator can do.
     pub next: Option<String>,
-    /// All that is wrong or worth knowing, the worst first. The fields above, `warnings`, `alarms` and `notices` follow from it.
+    /// Everything that is wrong or worth knowing, the worst first. The fields above, `warnings`,
+    /// `alarms` and `notices` are derived from this list.
     #[serde(default)]
     pub findings: Vec<FindingDocument>,
     /// One line for each problem that `text` omits, whatever the state.
@@ -35,7 +36,8 @@ pub struct StatusDocument {
     /// The alarms that are raised, the most urgent first.
     #[serde(default)]
     pub alarms: Vec<AlarmDocument>,
-    /// What waits, keeps failing or is set up wrongly, the worst first; absent if nothing does. `findings` has them too.
+    /// Notices about work that waits or keeps failing, and about wrong settings, the worst first;
+    /// absent if there are none. `findings` includes them too.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub notices: Vec<NoticeDocument>,
     /// The partitions.
@@ -43,7 +45,8 @@ pub struct StatusDocument {
     /// The nodes.
     #[serde(default)]
     pub nodes: NodeTotals,
-    /// The reasons for which nodes are going away, such as `restart` or `leaving`, by node id; absent if all nodes stay.
+    /// The reasons for which nodes are going away, such as `restart` or `leaving`, by node id;
+    /// absent if all nodes stay.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
     pub departures: BTreeMap<String, Vec<String>>,
     /// How many nodes may fail before some data becomes unavailable.
@@ -64,19 +67,22 @@ pub struct StatusDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FindingDocument {
-    /// A stable name for programs, such as `node_down`. Later releases may add codes.
+    /// A stable, machine-readable name, such as `node_down`. Later releases may add codes.
     pub code: String,
-    /// `info`, `warning`, `moving`, `degraded` or `unavailable`. With the first two, the cluster can be healthy.
+    /// `info`, `warning`, `moving`, `degraded` or `unavailable`. With the first two, the cluster
+    /// can be healthy.
     pub severity: String,
-    /// The ids of the nodes, or the names of the tokens, that it is about. Empty if it concerns the whole cluster.
+    /// The ids of the nodes, or the names of the tokens, that the finding is about. Empty if it
+    /// concerns the whole cluster.
     pub subject: Vec<String>,
-    /// What is wrong, for people.
+    /// A human-readable description of what is wrong.
     pub cause: String,
     /// When it began, RFC 3339, if that is known.
     pub since: Option<String>,
     /// What the operator can do, or what happens next, unless `cause` says so.
     pub advice: Option<String>,
-    /// The code of an earlier finding of which this one is a symptom. The advice of that one ends both.
+    /// The code of an earlier finding of which this finding is a symptom. Following the advice of
+    /// the earlier finding resolves both.
     pub part_of: Option<String>,
 }
 
@@ -85,9 +91,10 @@ pub struct FindingDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct AlarmDocument {
-    /// `awaits_replica`, `data_loss`, `divergence`, `replica_halted`, `wrong_clock` or `time_ahead`. Later releases may add kinds.
+    /// `awaits_replica`, `data_loss`, `divergence`, `replica_halted`, `wrong_clock` or
+    /// `time_ahead`. Later releases may add kinds.
     pub kind: String,
-    /// A description for people, which names the nodes or partitions.
+    /// A human-readable description, which names the nodes or partitions.
     pub text: String,
     /// When it was raised, RFC 3339.
     pub since: String,
@@ -98,17 +105,19 @@ pub struct AlarmDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NoticeDocument {
-    /// What it is about, such as `requests`, `link`, `hook` or `setting`. Later releases may add kinds.
+    /// What it is about, such as `requests`, `link`, `hook` or `setting`. Later releases may add
+    /// kinds.
     pub kind: String,
-    /// The ids of the nodes that report it, or that it is about. Empty if it concerns the whole cluster.
+    /// The ids of the nodes that report it, or that it is about. Empty if it concerns the whole
+    /// cluster.
     pub nodes: Vec<String>,
-    /// A description for people: what waits or fails, and for whom.
+    /// A human-readable description of what waits or fails, and for whom.
     pub text: String,
     /// When it began, RFC 3339, if that is known.
     pub since: Option<String>,
     /// The error of the last attempt.
     pub last_error: Option<String>,
-    /// What ends it, unless `text` says so.
+    /// What resolves the problem, unless `text` says so.
     pub next: Option<String>,
 }
 
@@ -119,9 +128,9 @@ pub struct NoticeDocument {
 pub struct NodeTotals {
     /// All members.
     pub total: usize,
-    /// Those that are not down, as far as the responding node knows.
+    /// The members that are not down, as far as the responding node knows.
     pub up: usize,
-    /// The number of zones that they are in.
+    /// The number of zones that the members are in.
     pub zones: usize,
 }
 
@@ -144,17 +153,18 @@ impl From<&ClusterState> for NodeTotals {
 pub struct PartitionTotals {
     /// All partitions.
     pub total: usize,
-    /// Those that are fully replicated.
+    /// The partitions that are fully replicated.
     #[serde(default)]
     pub full: usize,
     /// How many in-sync replicas each partition should have.
     #[serde(default)]
     pub wanted: usize,
-    /// Those that are under-replicated: they have fewer in-sync replicas than `wanted`.
+    /// The partitions that are under-replicated: they have fewer in-sync replicas than `wanted`.
     pub short: usize,
-    /// Those that no node serves.
+    /// The partitions that no node serves.
     pub unserved: usize,
-    /// Those that refuse writes, because fewer replicas are in sync than `min_in_sync`.
+    /// The partitions that reject only writes, because fewer than `min_in_sync` replicas are in
+    /// sync, or have disk space.
     #[serde(default)]
     pub read_only: usize,
 }
@@ -164,7 +174,7 @@ pub struct PartitionTotals {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FaultToleranceDocument {
-    /// The number of nodes, whichever they are.
+    /// The number of arbitrary nodes that may fail.
     pub nodes: usize,
     /// What sets the limit: `voters` or `copies`.
     pub limited_by: String,
@@ -205,9 +215,9 @@ impl ControlPlaneDocument {
 pub struct QuorumDocument {
     /// Whether the responding node is in contact with a quorum.
     pub ok: bool,
-    /// Their ids.
+    /// The ids of the voters.
     pub voters: Vec<String>,
-    /// How many of them are up, as far as the responding node knows.
+    /// How many voters are up, as far as the responding node knows.
     #[serde(default)]
     pub up: usize,
     /// The ids of the standbys, which replace a lost voter.

@@ -1,7 +1,7 @@
 //! `/v1/topology`: converts the published topology to a compact document, and back.
 //!
-//! The document has a table of nodes, and arrays of positions in this table. 256 partitions on 5 nodes take
-//! about 4 kB. `/v1/watch` sends the same document, or a `delta`.
+//! The document has a table of nodes, and arrays of positions in this table. 256 partitions on 5
+//! nodes take about 4 kB. `/v1/watch` sends the same document, or a `delta`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,8 @@ pub struct TopologyDocument {
     pub generation: u64,
     /// Number of replicas that each partition should have, including the primary.
     pub replication_factor: u32,
-    /// How keys are hashed to partitions. A client that does not know the algorithm must reject the document.
+    /// How keys are hashed to partitions. A client that does not know the algorithm must reject the
+    /// document.
     pub hash: HashConfigDocument,
     /// The nodes, in the order of their Raft ids. The other fields contain positions in this table.
     pub nodes: Vec<MemberDocument>,
@@ -45,11 +46,12 @@ pub struct TopologyDocument {
     pub replicas: Vec<Vec<i32>>,
     /// For each partition, the epoch of its last ownership change.
     pub epochs: Vec<Epoch>,
-    /// The replicas that lack writes, by partition number. Only partitions with such replicas are listed.
+    /// The replicas that lack writes, by partition number. Only partitions with such replicas are
+    /// listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub behind: BTreeMap<PartitionId, Vec<i32>>,
-    /// The nodes that receive writes but are not holders yet, by partition number. Only partitions with such
-    /// nodes are listed.
+    /// The nodes that receive writes but are not holders yet, by partition number. Only partitions
+    /// with such nodes are listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub joining: BTreeMap<PartitionId, Vec<i32>>,
 }
@@ -83,7 +85,8 @@ pub struct MemberDocument {
     pub feature_level: u32,
     /// `joining`, `active`, `draining` or `down`.
     pub status: NodeStatus,
-    /// Whether the node is drained: `no`, `empty` (then it stays) or `leave` (then it leaves the cluster).
+    /// Whether the node is drained: `no`, `empty` (then it stays) or `leave` (then it leaves the
+    /// cluster).
     #[serde(default)]
     pub drain: Drain,
     /// Whether the node has been down for longer than the repair delay.
@@ -159,7 +162,8 @@ impl HashConfigDocument {
     #[must_use]
     pub fn describe(hash: HashConfig, partition_count: u32) -> Self {
         let description = hash.describe(partition_count);
-        // Clients of the Go releases know only MD5. Their document contains only the fields that they know.
+        // Clients of the Go releases know only MD5. Their document contains only the fields that
+        // they know.
         let is_legacy = hash.algorithm == HashAlgorithm::Md5;
         Self {
             algorithm: hash.to_string(),
@@ -238,11 +242,12 @@ impl From<&Topology> for TopologyDocument {
 }
 
 impl TopologyDocument {
-    /// Returns the topology that this document describes. With a custom hash, see [`Topology::can_locate`].
+    /// Returns the topology that this document describes. With a custom hash, see
+    /// [`Topology::can_locate`].
     ///
     /// # Errors
-    /// [`ConfigError`] naming the first invalid field: an unknown hash algorithm, arrays of different lengths,
-    /// or a position outside of the node table.
+    /// [`ConfigError`] naming the first invalid field: an unknown hash algorithm, arrays of
+    /// different lengths, or a position outside of the node table.
     pub fn to_topology(&self) -> Result<Topology, ConfigError> {
         let hash = self.hash.config()?;
         let count = self.hash.modulo as usize;

@@ -1,4 +1,5 @@
-//! The documents of `/v1`, except for the topology. Most are defined in the sibling modules and re-exported here.
+//! The documents of `/v1`, except for the topology. Most are defined in the sibling modules and
+//! re-exported here.
 
 use std::collections::BTreeMap;
 
@@ -90,8 +91,8 @@ pub struct NodeDetailDocument {
     /// The handover or restart that an operator has announced for it; absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub intent: Option<IntentDocument>,
-    /// How often the last plan halved its share of primaries, because it had gone down several times; absent
-    /// if it did not.
+    /// How often the last plan halved its share of primaries, because it had gone down several
+    /// times; absent if it did not.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub primary_halvings: u8,
 }

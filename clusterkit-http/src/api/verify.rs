@@ -1,4 +1,5 @@
-//! The documents of `/v1/verify`, which compares the replicas of a partition. `clusterkit-replica` does that.
+//! The documents of `/v1/verify`, which compares the replicas of a partition. `clusterkit-replica`
+//! performs the comparison.
 
 use clusterkit_core::id::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -19,15 +20,16 @@ pub struct VerifyDocument {
 pub struct Comparison {
     /// The partition.
     pub partition: PartitionId,
-    /// The position at which they were compared.
+    /// The log position at which the replicas were compared.
     pub position: String,
     /// The replicas that were compared: the primary, and then the other live ones in the ISR.
     pub replicas: Vec<ReplicaDigest>,
-    /// The members that were not compared, because they are down, catching up, or amid an upgrade of the application.
+    /// The members that were not compared, because they are down, catching up, or amid an upgrade
+    /// of the application.
     pub skipped: Vec<NodeId>,
 }
 
-/// What one replica has.
+/// The digest of one replica's data.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -63,8 +65,8 @@ impl Comparison {
         }
     }
 
-    /// Returns the replicas that are damaged, or whose data is not that of more than half of the intact ones. Empty if
-    /// all are equal.
+    /// Returns the replicas that are damaged, or whose data is not shared by more than half of the
+    /// intact replicas. Empty if all replicas are equal.
     #[must_use]
     pub fn differing(&self) -> Vec<&ReplicaDigest> {
         let intact = || {

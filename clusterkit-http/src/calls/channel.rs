@@ -1,6 +1,8 @@
-//! [`CallChannel`]: one end of a connection for typed calls, and the [`CallOutbox`] into which any task puts messages.
+//! [`CallChannel`]: one end of a connection for typed calls, and the [`CallOutbox`] into which any
+//! task puts messages.
 //!
-//! One write carries all frames that are ready. A large message travels in parts, between which the other messages pass.
+//! One write carries all frames that are ready. A large message is sent in parts, which are
+//! interleaved with the other messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -16,7 +18,7 @@ use tokio::io::AsyncWrite;
 use tokio::sync::Notify;
 use tokio_util::io::poll_read_buf;
 
-/// The kind, the id and the length of the payload.
+/// The size of a frame header: the kind, the id and the length of the payload.
 const HEADER_BYTES: usize = 1 + 4 + 4;
 
 /// The largest payload of a frame.
@@ -41,11 +43,12 @@ const CLOSING: u8 = 5;
 pub enum CallFrame {
     /// A complete message, with its id.
     Message(u32, Bytes),
-    /// A message with this id and length begins. It is discarded without [`CallChannel::accept`].
+    /// A large message with this id and length begins. It is discarded unless
+    /// [`CallChannel::accept`] is called.
     Begin(u32, usize),
     /// A ping, or a part of a message. The server responds with a ping.
     Alive,
-    /// The server takes no further request.
+    /// The server accepts no further requests.
     Closing,
 }
 
@@ -59,10 +62,10 @@ pub struct CallOutbox {
 #[derive(Debug, Default)]
 struct Queue {
     frames: BytesMut,
-    /// What is left of each large message. They take turns.
+    /// The unsent remainder of each large message. Their parts are sent round-robin.
     large: VecDeque<(u32, Bytes)>,
     large_bytes: usize,
-    /// The channel, while it has nothing to send.
+    /// The waker of the channel, while the channel has nothing to send.
     waker: Option<Waker>,
 }
 
@@ -113,13 +116,13 @@ impl CallOutbox {
         wake(queue);
     }
 
-    /// Returns the size of all that waits.
+    /// Returns the number of bytes that wait to be sent.
     pub fn bytes(&self) -> usize {
         let queue = self.queue();
         queue.frames.len() + queue.large_bytes
     }
 
-    /// Waits until less than `limit` bytes wait.
+    /// Waits until fewer than `limit` bytes are queued.
     #[cfg(feature = "server")]
     pub(super) async fn below(&self, limit: usize) {
         loop {
@@ -131,7 +134,7 @@ impl CallOutbox {
         }
     }
 
-    /// Returns the message of an outbox that has got one, and nothing else.
+    /// Returns the message of an outbox that contains exactly one message and no other frames.
     #[cfg(feature = "server")]
     pub(super) fn take_only_message(&self) -> Option<Bytes> {
         let mut queue = self.queue();
@@ -180,7 +183,8 @@ pub struct CallChannel {
     output: BytesMut,
     /// The large messages that are arriving, each with its length.
     arriving: BTreeMap<u32, (usize, Vec<u8>)>,
-    /// Nothing is read while more bytes of small messages wait, so that a peer that does not read cannot add to them.
+    /// The channel stops reading while more than this many bytes of small messages are unsent, so
+    /// that a peer that does not read cannot cause more of them.
     pub(crate) unsent_max_bytes: usize,
 }
 
@@ -218,8 +222,9 @@ impl CallChannel {
         self.arriving.values().map(|(length, _)| length).sum()
     }
 
-    /// Returns the next frame, and sends messages while there is none. If it `gathers`, the tasks that are ready to run can add
-    /// their messages to each write.
+    /// Returns the next frame, and sends messages while there is none. If `gathers` is true, the
+    /// channel yields before a write, so that the tasks that are ready to run can add their
+    /// messages to it.
     ///
     /// # Errors
     /// The connection has ended, or a frame is invalid.
@@ -245,7 +250,8 @@ impl CallChannel {
         }
     }
 
-    /// Writes and reads. Ready after a read, or with `true` when the next write can be taken from the outbox.
+    /// Writes and reads. Ready after a read, or with `true` when the next write can be taken from
+    /// the outbox.
     fn poll_progress(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
         let is_flushed = self.poll_flush(context)?.is_ready();
         if !is_flushed && self.outbox.queue().frames.len() > self.unsent_max_bytes {

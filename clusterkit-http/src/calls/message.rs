@@ -8,10 +8,10 @@ use clusterkit_core::id::{Epoch, PartitionId};
 /// The largest encoded command or query: a value of 8 MiB, with room for its key.
 pub const INPUT_MAX_BYTES: usize = (8 << 20) + (64 << 10);
 
-/// The most bytes of answers in one reply.
+/// The maximum total size of the answers in one reply.
 pub const ANSWERS_MAX_BYTES: usize = 64 << 20;
 
-/// The most calls in one request.
+/// The maximum number of calls in one request.
 pub const CALLS_MAX: usize = 1_024;
 
 /// The longest name of a call.
@@ -24,7 +24,8 @@ pub(crate) const REQUEST_MAX_BYTES: usize = INPUT_MAX_BYTES + (512 << 10);
 /// The largest reply, in which each call may have a reason.
 pub const REPLY_MAX_BYTES: usize = ANSWERS_MAX_BYTES + CALLS_MAX * (REASON_MAX_BYTES + 6) + 2;
 
-/// A longer reason is cut off. That of serde may quote a whole value.
+/// The longest reason; a longer one is truncated. An error message from serde may quote a whole
+/// value.
 const REASON_MAX_BYTES: usize = 1_000;
 
 const OK: u16 = 200;
@@ -34,13 +35,14 @@ const COMMAND: u8 = 1;
 const LINEARIZABLE: u8 = 2;
 const STALE: u8 = 3;
 
-/// What identifies a command, as with an idempotent producer of Kafka.
+/// The identity of a command, as with Kafka's idempotent producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "internal")]
 pub struct SequenceNumber {
     /// The random id of the client.
     pub client: u64,
-    /// Counts the commands of this client in this partition, from 1 on. The further calls of a request have the next numbers.
+    /// Counts the commands of this client in this partition, starting at 1. The further calls of a
+    /// request have the following numbers.
     pub number: u64,
     /// The client no longer waits for any command with a lower number.
     pub floor: u64,
@@ -50,9 +52,10 @@ pub struct SequenceNumber {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "internal")]
 pub enum CallMode {
-    /// They write.
+    /// The calls write.
     Command(SequenceNumber),
-    /// They read: on the primary, or on any replica that is at most so stale.
+    /// The calls read. With `None`, they read on the primary. With a duration, they read on any
+    /// replica that is at most that stale.
     Query(Option<Duration>),
 }
 
@@ -62,9 +65,10 @@ pub enum CallMode {
 pub struct CallHead<'a> {
     /// The name of the calls, of at most [`NAME_MAX_BYTES`].
     pub name: &'a str,
-    /// What they do.
+    /// What the calls do.
     pub mode: CallMode,
-    /// Only a query can have several. Each gets its own reply, and their ids count up from that of the request.
+    /// The partitions; only a query can have several. Each partition gets its own reply, and the
+    /// ids of the replies count up from the id of the request.
     pub partitions: &'a [PartitionId],
 }
 
@@ -93,7 +97,8 @@ impl CallHead<'_> {
     }
 }
 
-/// Appends one call of a request: the caller's request id, which may be empty, and the encoded input.
+/// Appends one call of a request: the caller's request id, which may be empty, and the encoded
+/// input.
 pub fn put_call(calls: &mut Vec<u8>, request_id: &str, input: &[u8]) {
     put_field(calls, request_id.as_bytes());
     put_field(calls, input);
@@ -140,18 +145,19 @@ pub(super) fn take_route<'a>(message: &mut &'a [u8]) -> Option<(CallMode, &'a [[
     is_valid.then_some((mode, partitions.as_chunks().0))
 }
 
-/// Why a request or a call has no answer.
+/// The reason why a request or a call has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "internal")]
 pub struct CallRefusal {
-    /// As in HTTP. Only after 500 and 504 may a command have been applied.
+    /// The status, as in HTTP. A command may have been applied only if the status is 500 or 504.
     pub status: u16,
-    /// A sentence for people.
+    /// A human-readable description.
     pub reason: String,
 }
 
 impl CallRefusal {
-    /// The status of a call that the application has run and rejected. It is that call's final answer, and concerns no other.
+    /// The status of a call that the application has run and rejected. It is the final result of
+    /// that call, and affects no other call.
     pub const REJECTED: u16 = 409;
 
     /// Returns the refusal with this status.
@@ -183,7 +189,8 @@ impl CallReply {
     /// Decodes a reply.
     ///
     /// # Errors
-    /// The whole request has failed, on a node that knows this epoch of the topology.
+    /// The whole request has failed. The error includes the topology epoch that the responding node
+    /// knows.
     pub fn decode(mut message: Bytes) -> Result<Self, (CallRefusal, Epoch)> {
         let status = message.try_get_u16().unwrap_or(500);
         if status == OK {
@@ -193,7 +200,8 @@ impl CallReply {
         Err((CallRefusal::decode(status, &message), epoch))
     }
 
-    /// Returns the encoded answer of each call, and errors after the last one.
+    /// Returns the encoded answer of each call. After the last answer, the iterator yields errors
+    /// without end.
     pub fn results(&self) -> impl Iterator<Item = Result<&[u8], CallRefusal>> {
         let mut rest = &self.0[..];
         std::iter::repeat_with(

@@ -1,7 +1,9 @@
-//! The protocol of typed calls, on an upgraded HTTP connection. The manual's page "Storage and wire formats" has the bytes.
+//! The protocol of typed calls, on an upgraded HTTP connection. The manual's page "Storage and wire
+//! formats" describes the encoding.
 //!
-//! `channel` carries messages in both directions, and `message` encodes them. `clusterkit-client` sends the requests.
-//! `server/service/calls.rs` receives them, and passes them to the `CallService` of `clusterkit-replica`.
+//! `channel` carries messages in both directions, and `message` encodes them. `clusterkit-client`
+//! sends the requests. `server/service/calls.rs` receives them, and passes them to the
+//! `CallService` of `clusterkit-replica`.
 
 mod channel;
 mod message;

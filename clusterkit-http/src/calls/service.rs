@@ -1,4 +1,5 @@
-//! [`CallService`]: what runs the typed calls of a node, the requests that it gets, and the handle for its replies.
+//! [`CallService`]: what runs the typed calls of a node, the requests that it gets, and the handle
+//! for its replies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +18,15 @@ pub trait CallService: Send + Sync + 'static {
     /// Returns the names of the commands, and those of the queries.
     fn names(&self) -> (Vec<&'static str>, Vec<&'static str>);
 
-    /// Runs `requests` in their order, and replies to each. They have one partition, and are all commands, or all queries with the
-    /// same staleness.
+    /// Runs `requests` in their order, and replies to each. They are all for the same partition,
+    /// and are either all commands, or all queries with the same staleness.
     fn run(&self, requests: Vec<CallRequest>, replies: CallReplies) -> BoxFuture<'static, ()>;
 
     /// Sends `call` to the node that serves it, and returns the answer as JSON.
     fn call_json(&self, call: JsonCall) -> BoxFuture<'static, Result<Bytes, Problem>>;
 }
 
-/// The service for the holder of one token.
+/// Wraps the service for one caller, and passes the name of that caller's token with each call.
 pub(crate) struct OfCaller {
     pub(crate) service: Arc<dyn CallService>,
     pub(crate) caller: Arc<str>,
@@ -78,12 +79,13 @@ pub struct CallRequest {
     /// The name, the context of the trace, and the calls.
     fields: Bytes,
     count: usize,
-    /// Its share of the message, in bytes.
+    /// This request's share of the message, in bytes.
     size: usize,
 }
 
 impl CallRequest {
-    /// Adds a request for each partition of `message` to `requests`. Returns `None` if it is malformed.
+    /// Adds a request for each partition of `message` to `requests`. Returns `None` if it is
+    /// malformed.
     pub(crate) fn decode(id: u32, message: &Bytes, requests: &mut Vec<Self>) -> Option<()> {
         let mut fields = &message[..];
         let (mode, partitions) = take_route(&mut fields)?;
@@ -160,7 +162,7 @@ impl CallRequest {
 #[derive(Clone, Debug)]
 pub struct CallReplies {
     pub(crate) outbox: Arc<CallOutbox>,
-    /// No query runs while so many bytes are unsent.
+    /// No query runs while at least this many bytes are unsent.
     pub(crate) max_bytes: usize,
     caller: Option<Arc<str>>,
 }
@@ -180,13 +182,15 @@ impl CallReplies {
         self.caller.as_deref()
     }
 
-    /// Sends the encoded answer or the error of each call of the request `id`. The client does not retry these errors.
+    /// Sends the encoded answer or the error of each call of the request `id`. The client does not
+    /// retry these errors.
     pub fn reply(&self, id: u32, results: &[Result<Bytes, CallRefusal>]) {
         self.outbox
             .push(id, &mut |message| CallReply::encode(results, message));
     }
 
-    /// Fails the whole request `id`, on a node that knows `epoch`. The client retries after 421, 429, 503 and 504.
+    /// Fails the whole request `id`. `epoch` is the topology epoch that this node knows. The client
+    /// retries after 421, 429, 503 and 504.
     pub fn refuse(&self, id: u32, refusal: &CallRefusal, epoch: Epoch) {
         self.outbox.push(id, &mut |message| {
             CallReply::encode_refusal(refusal, epoch, message);

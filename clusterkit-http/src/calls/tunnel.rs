@@ -1,7 +1,8 @@
-//! Carries typed calls as single requests, for the JSON routes of nodes whose proxies refuse the upgrade to a connection.
+//! Carries typed calls as single requests, for the JSON routes of nodes whose proxies refuse the
+//! upgrade to a connection.
 //!
-//! The client keeps its protocol: it gets one end of a stream in memory, and each request that arrives at the other end is sent
-//! on by a function.
+//! The client uses its normal protocol: it gets one end of an in-memory stream, and a function
+//! forwards each request that arrives at the other end.
 
 use std::future::{pending, ready};
 use std::io;
@@ -23,7 +24,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// Sends a request for one partition to [`run_tunnelled`] on another node, and returns the reply.
 type Exchange = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, CallRefusal>> + Send + Sync>;
 
-/// Returns a connection for typed calls, and the future that serves it with `exchange` until it is closed.
+/// Returns a connection for typed calls, and the future that serves it with `exchange` until it is
+/// closed.
 pub fn open_tunnel(exchange: Exchange) -> (BoxStream, BoxFuture<'static, ()>) {
     let (near, far) = tokio::io::duplex(BUFFER_BYTES);
     let serving = serve(Box::new(far), exchange).map(drop);
@@ -33,7 +35,7 @@ pub fn open_tunnel(exchange: Exchange) -> (BoxStream, BoxFuture<'static, ()>) {
 async fn serve(stream: BoxStream, exchange: Exchange) -> io::Result<()> {
     let replies = CallReplies::new(usize::MAX);
     let mut channel = CallChannel::new(stream, Arc::clone(&replies.outbox));
-    // The set never ends.
+    // The pending future keeps the set from ever being empty, which would end the stream.
     let mut running = FuturesUnordered::from_iter([join(ready(0_u32), pending().boxed())]);
     loop {
         let frame = tokio::select! {
@@ -79,7 +81,8 @@ fn by_partition(message: &[u8]) -> Option<impl Iterator<Item = Bytes>> {
     }))
 }
 
-/// Runs a `request` that has come through a tunnel, and returns its reply. Returns `None` if it is malformed.
+/// Runs a `request` that has come through a tunnel, and returns its reply. Returns `None` if it is
+/// malformed.
 pub async fn run_tunnelled(service: &dyn CallService, request: Bytes) -> Option<Bytes> {
     let mut requests = Vec::new();
     CallRequest::decode(0, &request, &mut requests).filter(|()| requests.len() == 1)?;

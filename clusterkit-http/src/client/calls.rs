@@ -12,14 +12,14 @@ use super::connection::SendFailure;
 use super::{HttpClient, HttpError, HttpRequest};
 use crate::{calls, headers};
 
-/// The largest response that refuses the upgrade.
+/// The maximum body size of a response that refuses the upgrade.
 const REFUSAL_MAX_BYTES: usize = 64 << 10;
 
 impl HttpClient {
     /// Opens a connection for typed calls to the node of `cluster` at `address`.
     ///
     /// # Errors
-    /// As [`Self::json`].
+    /// The same errors as [`Self::json`].
     #[doc(hidden)] // for clusterkit-client
     pub async fn open_calls(
         &self,
@@ -45,7 +45,8 @@ impl HttpClient {
             if status != 101 {
                 let response = connection.finish(address, head, REFUSAL_MAX_BYTES).await?;
                 return Err(match response.require_success(address) {
-                    // A node explains its refusals. A proxy's 502 or 503 is about the node.
+                    // A node's refusal has an error document. A proxy's 502 or 503 means that the
+                    // node is unavailable, not that the proxy refuses upgrades.
                     Err(error) if error.problem().is_some() || status > 501 => error,
                     _ => HttpError::protocol(
                         address,

@@ -1,8 +1,8 @@
 //! One client connection. The future of a request also drives the connection's I/O.
 //!
-//! hyper splits a connection into a sender and a driver future. This module polls the driver together with the
-//! request, instead of spawning a task for it. So there is no task to manage, no wake-up between tasks, and
-//! dropping a request closes its connection.
+//! hyper splits a connection into a sender and a driver future. This module polls the driver
+//! together with the request, instead of spawning a task for it. So there is no task to manage, no
+//! wake-up between tasks, and dropping a request closes its connection.
 
 use std::future::{Future, poll_fn};
 use std::io;

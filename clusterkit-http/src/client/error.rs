@@ -68,8 +68,8 @@ pub enum HttpError {
         address: String,
         /// The HTTP status.
         status: u16,
-        /// The error document in the response. One is made up from the body of a response with
-        /// [`NO_EFFECT`](crate::headers::NO_EFFECT).
+        /// The error document in the response. If the response has none but is marked with
+        /// [`NO_EFFECT`](crate::headers::NO_EFFECT), the client builds a document from the body.
         problem: Option<Box<Problem>>,
     },
 }
@@ -102,7 +102,8 @@ impl HttpError {
         }
     }
 
-    /// Returns whether the server may have acted although no response arrived, or only one that may be a proxy's.
+    /// Returns whether the server may have acted on the request, although no response arrived or
+    /// the response may have come from a proxy.
     #[must_use]
     pub const fn is_outcome_unknown(&self) -> bool {
         match self {
@@ -120,9 +121,10 @@ impl HttpError {
         }
     }
 
-    /// Returns whether it is safe to send the same request again, later or to another address. This is so if the
-    /// request never reached the server, or if the server rejected it only temporarily. A proxy can respond with 429 or
-    /// 503 after it has delivered the request, so these statuses need an error document with one of their codes.
+    /// Returns whether it is safe to send the same request again, later or to another address. This
+    /// is so if the request never reached the server, or if the server rejected it only
+    /// temporarily. A proxy can respond with 429 or 503 after it has delivered the request, so
+    /// these statuses are retryable only with an error document whose code also maps to 429 or 503.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         match self {

@@ -54,8 +54,8 @@ impl ServerEvents {
     /// # Errors
     /// [`HttpError::Timeout`] if the server has sent nothing for too long,
     /// [`HttpError::Interrupted`] if the connection broke, [`HttpError::BodyTooLarge`] if an event
-    /// exceeds the limit, [`HttpError::Protocol`] if the data is not an event. After an error the stream has
-    /// ended.
+    /// exceeds the limit, [`HttpError::Protocol`] if the data is not an event. After an error the
+    /// stream has ended.
     ///
     /// # Cancel safety
     /// Cancel safe: no event is lost when the future is dropped.
@@ -163,7 +163,8 @@ struct Driven {
     body: Incoming,
     idle_timeout: Duration,
     idle_timer: Pin<Box<Sleep>>,
-    /// Bytes since the last complete event. They are counted here, because the decoder has no limit.
+    /// Bytes since the last complete event. They are counted here, because the decoder has no
+    /// limit.
     pending_bytes: Arc<AtomicUsize>,
     limit_bytes: usize,
 }

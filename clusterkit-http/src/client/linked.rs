@@ -1,7 +1,8 @@
-//! RPCs on pooled [`Link`]s, one at a time on each.
+//! Sends RPCs on pooled [`Link`]s. Each link carries one RPC at a time.
 //!
-//! An RPC on an HTTP connection offers the upgrade along with its body, so a link costs no round trip.
-//! A proxy may ignore the offer, reject it, or let it hang; offers then pause.
+//! An RPC that is sent on an HTTP connection also offers to upgrade that connection to a link, so
+//! opening a link costs no extra round trip. A proxy may ignore the offer, reject it, or let it
+//! hang. The client then pauses its offers.
 
 use std::io;
 use std::mem::DropGuard;
@@ -16,7 +17,7 @@ use super::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::link::{self, Kind, Link, RPC_IDS};
 
 impl HttpClient {
-    /// As [`Self::send`], but on a link if the server takes one.
+    /// Like [`Self::send`], but sends the request on a link if the server accepts links.
     pub(crate) async fn send_linked(
         &self,
         address: &str,
@@ -50,7 +51,8 @@ impl HttpClient {
         Box::pin(self.send(address, request.timeout(left))).await
     }
 
-    /// Sends `request` with the offer. Returns `None` if no handler has seen it.
+    /// Sends `request` with an offer to upgrade the connection to a link. Returns `None` if no
+    /// handler has seen the request.
     async fn offer(
         &self,
         pool: &Pool,
@@ -65,7 +67,7 @@ impl HttpClient {
             Some(kept) => kept,
             None => self.connect(address, request.expect(), deadline).await?,
         };
-        // A pause begins now, because a proxy may let the offer hang.
+        // The backoff starts before the offer is sent, because a proxy may let the offer hang.
         lock(&pool.offers).begin();
         let resume_offers = || *lock(&pool.offers) = Offers::default();
         let guard = flush_guard(pool);
@@ -98,7 +100,8 @@ impl HttpClient {
         Ok(Some(response))
     }
 
-    /// Waits for the response on `link`, which then returns to `pool`. Returns `None` if no handler has seen the request.
+    /// Waits for the response on the link, and then puts the link back into `pool`. Returns `None`
+    /// if no handler has seen the request.
     async fn receive(
         &self,
         pool: &Pool,
@@ -126,7 +129,7 @@ impl HttpClient {
             .into_parts();
         if !is_closing {
             pool.links.put((link, heads));
-            // While links carry all RPCs, nothing else visits the HTTP connections.
+            // While links carry all RPCs, no other code would close the expired HTTP connections.
             pool.connections.close_expired();
         }
         Ok(Some(HttpResponse::new(

@@ -21,7 +21,8 @@ use crate::trace;
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 /// The largest body that is decoded as a [`Problem`].
 const PROBLEM_MAX_BYTES: usize = 64 << 10;
-/// How much of any other body becomes the message of a [`Problem`].
+/// If an error body is not an error document, at most this many of its bytes become the message of
+/// a [`Problem`].
 const MESSAGE_MAX_BYTES: usize = 300;
 
 /// A request for [`super::HttpClient`].
@@ -38,7 +39,8 @@ pub struct HttpRequest {
 }
 
 impl HttpRequest {
-    /// Creates a request with a deadline of 5 s. `target` is the path and the query, and begins with `/`.
+    /// Creates a request with a deadline of 5 s. `target` is the path and the query, and begins
+    /// with `/`.
     pub fn new(method: Method, target: impl Into<String>) -> Self {
         Self {
             method,
@@ -86,8 +88,8 @@ impl HttpRequest {
         self
     }
 
-    /// Sets the body to `document` as JSON. If `document` cannot be serialized, the body is empty and the server
-    /// refuses it; the documents of this crate always can.
+    /// Sets the body to `document` as JSON. If `document` cannot be serialized, the body is empty
+    /// and the server refuses it. The documents of this crate can always be serialized.
     pub fn json_body<T: Serialize>(self, document: &T) -> Self {
         let body = serde_json::to_vec(document).unwrap_or_default();
         self.header("content-type", "application/json").body(body)
@@ -105,8 +107,9 @@ impl HttpRequest {
         self
     }
 
-    /// Sets the identity that the server must have. Plain TCP cannot check it. Default [`Expect::Any`]. The
-    /// request is sent only on a connection that was opened with the same expectation.
+    /// Sets the identity that the server must have. Plain TCP cannot check it. Default
+    /// [`Expect::Any`]. The request is sent only on a connection that was opened with the same
+    /// expectation.
     pub fn expecting(mut self, expect: Expect) -> Self {
         self.expect = expect;
         self
@@ -124,7 +127,9 @@ impl HttpRequest {
         self.expect
     }
 
-    /// Adds this RPC to the `frames` of a link that knows `heads`. Returns its id, or `None` if it does not fit.
+    /// Encodes this RPC into the `frames` of a link. `heads` are the request heads that were
+    /// already sent on that link. Returns the id of the RPC, or `None` if the RPC does not fit on
+    /// the link.
     #[cfg(feature = "server")]
     pub(super) fn frame(
         &self,
@@ -191,7 +196,7 @@ impl HttpRequest {
             let content = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| refused())?;
             headers.append(field, content);
         }
-        // Hyper's limit.
+        // Hyper limits a URI to this length.
         if self.target.len() >= usize::from(u16::MAX) {
             return Err(HttpError::Invalid {
                 field: "target",
@@ -298,8 +303,8 @@ impl HttpResponse {
         })
     }
 
-    /// Returns why the request had no effect, if the status is 429 or 503 and is known to be a node's, by a header
-    /// or by its error document.
+    /// Returns the reason why the request had no effect. Returns `None` unless the status is 429 or
+    /// 503, and a header or the error document shows that the response comes from a node.
     pub(crate) fn refusal(&self) -> Option<Problem> {
         let code = match self.status {
             429 => ProblemCode::TooMany,

@@ -1,10 +1,10 @@
 //! A small HTTP/1.1 keep-alive client, with bounded pools and a deadline for each request.
 //!
-//! Start with [`HttpClient`]. The client has no background tasks: dropping the future of a request ends the
-//! exchange and closes its connection. [`ServerEvents`] reads server-sent events.
+//! Start with [`HttpClient`]. The client has no background tasks: dropping the future of a request
+//! ends the exchange and closes its connection. [`ServerEvents`] reads server-sent events.
 //!
-//! The client does not choose the address. Applications use the crate `clusterkit-client` for this, and nodes use
-//! the peer transport.
+//! The client does not choose the address. Applications use the crate `clusterkit-client` for this,
+//! and nodes use the peer transport.
 
 mod calls;
 mod connection;
@@ -43,15 +43,16 @@ pub(crate) use streaming::Download;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientLimits {
-    /// Timeout for opening a connection. Default 1 s. If it is too short, distant nodes seem unreachable; if it is too
-    /// long, dead nodes are noticed late. The deadline of the request applies as well.
+    /// Timeout for opening a connection. Default 1 s. If it is too short, distant nodes seem
+    /// unreachable; if it is too long, dead nodes are noticed late. The deadline of the request
+    /// applies as well.
     pub connect_timeout: Duration,
-    /// Maximum number of connections to one address in use at once. Further requests wait for a connection until their
-    /// deadline. Requests that expect different identities are counted separately, see [`HttpRequest::expecting`].
-    /// Default 128.
+    /// Maximum number of connections to one address in use at once. Further requests wait for a
+    /// connection until their deadline. Requests that expect different identities are counted
+    /// separately, see [`HttpRequest::expecting`]. Default 128.
     pub connections_per_address: usize,
-    /// How long an idle connection is kept. Default 20 s. A ClusterKit server closes it after 30 s, so the client
-    /// rarely sends a request on a connection that the server is closing.
+    /// How long an idle connection is kept. Default 20 s. A ClusterKit server closes it after 30 s,
+    /// so the client rarely sends a request on a connection that the server is closing.
     pub idle_timeout: Duration,
     /// Maximum size of a response body. Default 64 MiB.
     pub response_bytes: usize,
@@ -71,7 +72,8 @@ impl Default for ClientLimits {
     }
 }
 
-/// An HTTP client with a bounded keep-alive pool per address and expectation. Clones share the pools.
+/// An HTTP client with a bounded keep-alive pool for each address and expected server identity.
+/// Clones share the pools.
 ///
 /// # Examples
 /// ```no_run
@@ -129,11 +131,11 @@ impl HttpClient {
         }
     }
 
-    /// Sends `request` to `address` and returns the whole response, with any status. `address` is `host:port`; an
-    /// empty host means this machine.
+    /// Sends `request` to `address` and returns the whole response, with any status. `address` is
+    /// `host:port`; an empty host means this machine.
     ///
-    /// If the server has closed a pooled connection before the request was written, the request is sent once more on a
-    /// new connection. There are no other retries.
+    /// If the server has closed a pooled connection before the request was written, the request is
+    /// sent once more on a new connection. There are no other retries.
     ///
     /// # Errors
     /// [`HttpError::Unreachable`] if nothing was sent, [`HttpError::Timeout`] and
@@ -193,9 +195,9 @@ impl HttpClient {
     /// Sends `request` and decodes the body of the response as JSON.
     ///
     /// # Errors
-    /// The errors of [`HttpClient::send`]; [`HttpError::Status`] for any status except 2xx, with the
-    /// [`crate::api::Problem`] of the server if there is one; [`HttpError::Protocol`] if the body is not
-    /// the expected document.
+    /// The errors of [`HttpClient::send`]; [`HttpError::Status`] for any status except 2xx, with
+    /// the [`crate::api::Problem`] of the server if there is one; [`HttpError::Protocol`] if the
+    /// body is not the expected document.
     ///
     /// # Cancel safety
     /// The same as [`HttpClient::send`].
@@ -210,10 +212,11 @@ impl HttpClient {
             .json(address)
     }
 
-    /// Sends `request` on a new connection and returns its response as a stream of server-sent events.
+    /// Sends `request` on a new connection and returns its response as a stream of server-sent
+    /// events.
     ///
-    /// The request's deadline applies until the response head arrives. The stream times out if it receives no byte for
-    /// `silence`, neither an event nor a keep-alive comment.
+    /// The request's deadline applies until the response head arrives. The stream times out if it
+    /// receives no byte for `silence`, neither an event nor a keep-alive comment.
     ///
     /// # Errors
     /// The errors of [`HttpClient::send`], and [`HttpError::Status`] for any status except 200.
@@ -257,7 +260,8 @@ impl HttpClient {
         lock(&self.inner.pools).retain(|(at, _), _| at != address);
     }
 
-    /// Closes all idle connections, and the others after their request. Call this when the local identity changes.
+    /// Closes all idle connections, and the others after their request. Call this when the local
+    /// identity changes.
     pub fn forget_all(&self) {
         lock(&self.inner.pools).clear();
     }

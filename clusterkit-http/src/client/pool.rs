@@ -1,4 +1,5 @@
-//! [`Pool`]: the connections to one address that were opened with the same expectation.
+//! [`Pool`]: the connections to one address that were opened with the same expected server
+//! identity.
 
 use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use super::connection::Connection;
 use super::error::HttpError;
 
-/// A link, with the heads that its server knows, in the order of their ids.
+/// A link, with the request heads that were already sent to its server, in the order of their ids.
 #[cfg(feature = "server")]
 pub(super) type PooledLink = (crate::link::Link, Vec<super::message::HttpRequest>);
 
@@ -57,7 +58,8 @@ impl Pool {
 }
 
 pub(super) trait Reusable {
-    /// Returns whether another request can be sent. Returns `false` if the server has closed the connection.
+    /// Returns whether another request can be sent. Returns `false` if the server has closed the
+    /// connection.
     fn is_usable(&mut self) -> bool;
 }
 
@@ -76,7 +78,8 @@ pub(super) struct Idle<T> {
 struct Kept<T> {
     connection: T,
     expiry: Instant,
-    /// The runtime that polls the socket. On another one, each response would wake a second thread, and wait for it.
+    /// The runtime that polls the socket. If another runtime used the connection, each response
+    /// would have to wake a second thread and wait for it.
     runtime: Option<runtime::Id>,
 }
 
@@ -100,7 +103,7 @@ impl<T: Reusable> Idle<T> {
                 return Some(connection);
             }
         }
-        // Other runtimes may have ended.
+        // Drop the broken connections of other runtimes, because those runtimes may have shut down.
         all.retain_mut(|kept| kept.connection.is_usable());
         None
     }
@@ -129,11 +132,11 @@ impl<T: Reusable> Idle<T> {
     }
 }
 
-/// Backoff after offers that no node has responded to.
+/// How long the client stops offering links after offers that no node has responded to.
 #[cfg(feature = "server")]
 const OFFER_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The offers of a link to one address since a node has last responded to one.
+/// Tracks the link offers that were sent to one address since a node last responded to an offer.
 #[cfg(feature = "server")]
 #[derive(Debug, Default)]
 pub(super) struct Offers {
@@ -143,7 +146,9 @@ pub(super) struct Offers {
 
 #[cfg(feature = "server")]
 impl Offers {
-    /// A single offer without a response says nothing about the path: its caller may have had enough responses from other nodes.
+    /// Records an offer, and starts the backoff from the second offer on. A single offer without a
+    /// response says nothing about the network path: its caller may have cancelled it after enough
+    /// responses from other nodes.
     pub(super) fn begin(&mut self) {
         if std::mem::replace(&mut self.has_begun, true) {
             self.paused_until = Some(clock::deadline(OFFER_BACKOFF));
@@ -158,8 +163,9 @@ impl Offers {
 /// An exchange that ended sooner than this does not show that the other connections are broken.
 const FLUSH_AFTER: Duration = Duration::from_millis(50);
 
-/// Closes all idle connections of `pool` if an exchange on a pooled connection fails or is dropped. If the host is
-/// unreachable, the other connections are broken too, and each would cost a request its whole deadline.
+/// Returns a guard that closes all idle connections of `pool` if an exchange on a pooled connection
+/// fails or is dropped. If the host is unreachable, the other connections are broken too, and each
+/// would cost a request its whole deadline.
 pub(super) fn flush_guard(pool: &Pool) -> DropGuard<(), impl FnOnce(())> {
     let since = clock::now();
     DropGuard::new((), move |()| {

@@ -1,4 +1,5 @@
-//! Exchanges whose bodies are not buffered, on the pools of an [`HttpClient`]. `tower/proxy.rs` forwards with them.
+//! Exchanges whose bodies are not buffered, on the pools of an [`HttpClient`]. `tower/proxy.rs`
+//! uses them to forward requests.
 
 use std::io;
 use std::mem::DropGuard;
@@ -41,8 +42,9 @@ impl HttpClient {
             .is_ok()
     }
 
-    /// Sends `message`, and returns when the head of the response has arrived. Only connecting has a timeout, and the
-    /// caller limits the number of exchanges. `is_sent` is false as long as the server cannot have received the request.
+    /// Sends `message`, and returns when the head of the response has arrived. Only connecting has
+    /// a timeout, and the caller limits the number of exchanges. `is_sent` is false as long as the
+    /// server cannot have received the request.
     pub(crate) async fn begin(
         &self,
         address: &str,
@@ -87,13 +89,13 @@ impl HttpClient {
     }
 }
 
-/// The body of a response. Polling it drives the connection, and so the rest of the request. At its end the connection
-/// returns to the pool.
+/// The body of a response. Polling it drives the connection, which also sends the rest of the
+/// request. When the body ends, the connection returns to the pool.
 pub(crate) struct Download {
     body: Incoming,
     connection: Option<Connection>,
     pool: Arc<Pool>,
-    /// What counts this exchange against a limit.
+    /// The permit that counts this exchange against a concurrency limit.
     pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -147,8 +149,9 @@ impl Body for Download {
     }
 }
 
-/// A connection on which only reads fail. A server that refuses an upload responds and closes the connection. hyper
-/// would report the failed write, and never read that response.
+/// A connection on which only reads fail. A server that refuses an upload responds and closes the
+/// connection. Without this wrapper, hyper would report the failed write and never read that
+/// response.
 struct ReadFirst(BoxStream);
 
 impl ReadFirst {
@@ -157,7 +160,8 @@ impl ReadFirst {
     }
 }
 
-/// Turns a failed write into one that never ends. The next read reports that the connection is broken.
+/// Turns a failed write into one that never ends. The next read reports that the connection is
+/// broken.
 fn stall<T>(written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
     match written {
         Poll::Ready(Err(_)) => Poll::Pending,

@@ -1,7 +1,8 @@
-//! The framing of gRPC messages: a compression flag, a length of four bytes, and the protobuf encoding.
+//! The framing of gRPC messages: a compression flag, a length of four bytes, and the protobuf
+//! encoding.
 //!
-//! The node frames its messages itself, not through tonic, so that all watchers share one encoding of a topology and
-//! the server's body budget covers every request.
+//! The node frames its messages itself, not through tonic, so that all watchers share one encoding
+//! of a topology and the server's body budget covers every request.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -16,13 +17,13 @@ pub(crate) const OVERHEAD_BYTES: usize = 16;
 
 const PREFIX_BYTES: usize = 5;
 
-/// Returns whether `content_type` is that of gRPC with protobuf.
+/// Returns whether `content_type` denotes gRPC with protobuf.
 pub(crate) fn is_supported(content_type: Option<&str>) -> bool {
     let suffix = content_type.and_then(|given| given.strip_prefix(CONTENT_TYPE));
     matches!(suffix, Some("" | "+proto"))
 }
 
-/// Returns `message` with its prefix.
+/// Encodes `message`, preceded by the compression flag and the length.
 pub(crate) fn encode(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);

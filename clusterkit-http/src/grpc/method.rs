@@ -32,7 +32,7 @@ pub(crate) enum Rpc {
     Reflection,
     ReflectionV1Alpha,
     Peer(RpcKind),
-    /// A method that one of the node's services does not have.
+    /// An unknown method of a service that the node serves.
     Unknown,
 }
 
@@ -58,7 +58,8 @@ static CLIENT_METHODS: &[(&str, Rpc)] = &[
 ];
 
 impl Rpc {
-    /// Returns the method with `path`, `None` if its service is not the node's. Without `serves_clients`, only `Peer` is.
+    /// Returns the method for `path`, or `None` if the node does not serve that method's service.
+    /// If `serves_clients` is false, the node serves only `Peer`.
     pub(crate) fn resolve(path: &str, serves_clients: bool) -> Option<Self> {
         if let Some(name) = path.strip_prefix(PEER_SERVICE) {
             let mut kinds = RpcKind::ALL.iter().copied();
@@ -73,7 +74,8 @@ impl Rpc {
         Some(found.map_or(Self::Unknown, |(_, rpc)| *rpc))
     }
 
-    /// Returns the `endpoint` label in metrics. That of a peer request is the same on every transport.
+    /// Returns the `endpoint` label in metrics. A peer request has the same label on every
+    /// transport.
     pub(crate) fn name(self) -> &'static str {
         if let Self::Peer(kind) = self {
             return kind.as_str();

@@ -1,5 +1,6 @@
-//! The wire format of gRPC: paths, messages, framing and statuses. `proto/clusterkit/v1/clusterkit.proto` is the
-//! interface, and `routes/grpc.rs` implements its methods.
+//! The wire format of gRPC: paths, messages, framing and statuses.
+//! `proto/clusterkit/v1/clusterkit.proto` is the interface, and `routes/grpc.rs` implements its
+//! methods.
 
 pub(crate) mod codec;
 mod convert;

@@ -1,5 +1,5 @@
-//! Server reflection, `v1` and `v1alpha`, through `tonic-reflection`. It lets tools such as `grpcurl` work without the
-//! `.proto`.
+//! Server reflection, `v1` and `v1alpha`, through `tonic-reflection`. It lets tools such as
+//! `grpcurl` work without the `.proto`.
 
 use std::io;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use crate::server::{Content, EXEMPT_BODY_BYTES, Request, Response};
 /// Generated together with `proto.rs`.
 const DESCRIPTOR_SET: &[u8] = include_bytes!("descriptor_set.bin");
 
-/// How long a call may stay open. It keeps its connection from being evicted.
+/// How long a call may stay open. An open call keeps its connection from being evicted.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Serves a call of `rpc`, which is one of the two versions. Its requests and responses alternate, so the server must
-/// stream the body of `request`.
+/// Serves a call of `rpc`, which is one of the two versions of reflection. The call's requests and
+/// responses alternate, so the server must stream the body of `request`.
 pub(crate) async fn call(request: &Request, rpc: Rpc) -> Result<Response, Problem> {
     // The library serves the call in a task, which ends with this stream.
     let requests = request.body_stream().take_until(sleep(CALL_TIMEOUT));

@@ -20,8 +20,8 @@ pub(crate) fn unary(message: Bytes) -> Response {
     with_frames(stream::iter(frames))
 }
 
-/// Returns the response of a streaming call. It ends with the first error, or with `UNAVAILABLE` on shutdown. The next
-/// message is polled only when flow control has let the previous one pass.
+/// Returns the response of a streaming call. It ends with the first error, or with `UNAVAILABLE` on
+/// shutdown. The next message is polled only when flow control has let the previous one pass.
 pub(crate) fn streaming(
     messages: impl Stream<Item = Result<Bytes, Problem>> + Send + 'static,
     closing: Closing,

@@ -7,7 +7,8 @@ use tonic::{Code, Status};
 use crate::api::{Problem, ProblemCode};
 use crate::headers;
 
-/// The longest status message. Percent-encoded, it stays below the 8 KiB of metadata that clients accept by default.
+/// The longest status message. Percent-encoded, it stays below the 8 KiB of metadata that clients
+/// accept by default.
 const MESSAGE_MAX_BYTES: usize = 2_000;
 
 /// Returns the problem in `trailers`, `None` if no node has reported one.
@@ -33,7 +34,8 @@ pub(super) fn trailers(problem: &Problem) -> HeaderMap {
     trailers
 }
 
-/// Clients retry `UNAVAILABLE` by default, so only problems that had no effect may have it.
+/// Maps a problem code to a gRPC status code. Clients retry `UNAVAILABLE` by default, so only
+/// requests that had no effect may fail with that code.
 const fn code(problem: ProblemCode) -> Code {
     match problem.status() {
         400 => Code::InvalidArgument,

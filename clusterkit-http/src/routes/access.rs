@@ -1,4 +1,5 @@
-//! Authentication and authorisation of requests, and the token and CA endpoints. `permissions.rs` has the access rules.
+//! Authentication and authorisation of requests, and the token and CA endpoints. `permissions.rs`
+//! has the access rules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REVOKED: &str = "the credentials of this request are no longer valid";
 
 impl ClusterApi {
-    /// Lets `application` handle `request`. The handler and its stream end when the caller's token is revoked or expires.
+    /// Lets `application` handle `request`. The handler and its stream end when the caller's token
+    /// is revoked or expires.
     pub(super) async fn handle_while_authorised(
         &self,
         application: &dyn Handler,
@@ -58,8 +60,9 @@ impl ClusterApi {
         response
     }
 
-    /// Returns the escaped name of the caller's token. The token that a node writes for its own machine has none.
-    /// A successor such as `billing+2` counts as `billing`, so that a retry can span the change of tokens.
+    /// Returns the escaped name of the caller's token. The token that a node writes for its own
+    /// machine has no name. A successor token such as `billing+2` is treated as `billing`, so that
+    /// a retry can span a token rotation.
     pub(super) fn caller_name(&self, head: &Request) -> Option<String> {
         let Access::Known(Principal::Client(_, token)) = self.backend.access(head) else {
             return None;
@@ -70,7 +73,8 @@ impl ClusterApi {
         Some(escape(caller.unwrap_or(name)))
     }
 
-    /// Tells the application who has sent `request`, because request ids belong to their caller. Only a member may name another one.
+    /// Tells the application who has sent `request`, because request ids are scoped to their
+    /// caller. Only a member may name a caller other than itself.
     pub(super) fn name_caller(&self, request: &mut Request) {
         if matches!(
             self.backend.access(request),
@@ -84,7 +88,8 @@ impl ClusterApi {
         }
     }
 
-    /// Checks that the sender is authorised to make the request. `None` stands for the application's paths.
+    /// Checks that the sender is authorised to make the request. `None` stands for the
+    /// application's paths.
     pub(super) fn check_access(
         &self,
         head: &Request,
@@ -118,7 +123,8 @@ impl ClusterApi {
                     "this request needs a token in the header `authorization: Bearer ck1_...`";
                 (ProblemCode::Unauthorized, String::from(advice))
             }
-            // The member retries, and this node may have applied its admission by then.
+            // The member retries, and by then this node may have applied the Raft entry that added
+            // the member.
             Access::Known(Principal::Newer(member)) => {
                 let message =
                     format!("this node has not received the admission of member {member} yet");
@@ -145,8 +151,8 @@ impl ClusterApi {
         Err(Problem::new(code, message))
     }
 
-    /// Returns the name of the operator who sends the request, for the Raft log and its events: the name of the token,
-    /// or in a cluster without tokens the name that the caller claims.
+    /// Returns the name of the operator who sends the request, for the Raft log and its events: the
+    /// name of the token, or in a cluster without tokens the name that the caller claims.
     pub(super) fn operator(&self, request: &Request) -> Result<Option<Arc<str>>, Problem> {
         match self.backend.access(request) {
             Access::Known(Principal::Client(_, token)) => {
@@ -217,7 +223,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Waits until the client's credentials are rejected. A forwarding node does that for its own client.
+    /// Waits until the client's credentials are rejected. For a forwarded request, the forwarding
+    /// node watches the credentials of its own client.
     async fn revoked(self) {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -242,7 +249,8 @@ impl Reader {
         self.backend.cut_off().await;
     }
 
-    /// Returns whether the node still serves the state of its cluster, which ends when it is removed.
+    /// Returns whether the node still serves the state of its cluster. It stops doing so when it is
+    /// removed.
     pub(super) fn is_served(&self) -> bool {
         self.backend.control().is_some()
     }
@@ -252,7 +260,7 @@ impl ClusterApi {
     pub(super) fn reader(&self, head: &Request) -> Reader {
         let backend = Arc::clone(&self.backend);
         let mut head = head.clone();
-        // A stream must not keep these alive.
+        // A stream must not keep the body or the upgrade handle of the request alive.
         (head.body, head.streamed, head.upgrade) = Default::default();
         Reader { backend, head }
     }

@@ -1,5 +1,5 @@
-//! The endpoints that change a node, such as join, drain and remove, and the details of one node. The
-//! endpoints about placement are in `placement.rs`.
+//! The endpoints that change a node, such as join, drain and remove, and the details of one node.
+//! The endpoints about placement are in `placement.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use crate::api::{MemberDocument, Problem, ProblemCode};
 use crate::server::{Request, Response};
 
 impl ClusterApi {
-    /// `POST /join`, for Go nodes and scripts. Followers redirect the caller to the leader, which verifies the address
-    /// of the joining node.
+    /// `POST /join`, for Go nodes and scripts. Followers redirect the caller to the leader, which
+    /// verifies the address of the joining node.
     pub(super) async fn join(&self, request: &Request) -> RouteResult {
         let join: JoinDocument = params::json(request)?;
         if let Err(error) = NodeId::new(&join.node.id) {
@@ -195,7 +195,7 @@ impl ClusterApi {
     }
 }
 
-/// What the details need besides the view.
+/// The inputs, other than the view, from which the details of the members are built.
 struct Context {
     /// The responding node.
     this: Option<RaftId>,

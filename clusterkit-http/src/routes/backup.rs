@@ -1,5 +1,6 @@
-//! The endpoints below `/v1/backup` and `/v1/verify`. `clusterkit-client` makes a backup, a restore or a verification of
-//! them, and [`Snapshots`] reaches the replicated partitions.
+//! The endpoints below `/v1/backup` and `/v1/verify`. `clusterkit-client` calls them to perform a
+//! backup, a restore or a verification. [`Snapshots`] gives them access to the replicated
+//! partitions.
 
 use std::sync::Arc;
 
@@ -41,7 +42,7 @@ impl ClusterApi {
 
     /// `POST /v1/backup/epochs`.
     pub(super) async fn raise_epochs(&self, request: &Request) -> RouteResult {
-        /// Far below the first number that JSON does not keep exact.
+        /// This is far below the first integer that a JSON number cannot represent exactly.
         const EPOCH_MAX: u64 = 1 << 52;
         let above = Epoch(params::number(request, "above", 0, &(0..=EPOCH_MAX))?);
         self.adjust_cluster(request, &Adjustment::RaiseEpochs { above })
@@ -54,7 +55,8 @@ impl ClusterApi {
         Ok(Response::binary(200, encode_custom_data(&view.state)))
     }
 
-    /// Returns the access to `partition`, and the number of the transfer.
+    /// Checks that `partition` exists. Returns the interface to the snapshots, and the transfer
+    /// number from the request.
     fn snapshots(
         &self,
         request: &Request,

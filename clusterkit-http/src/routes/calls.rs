@@ -13,7 +13,7 @@ use crate::headers;
 use crate::server::{Request, Response};
 
 impl ClusterApi {
-    /// Returns what runs the typed calls that `head` asks for.
+    /// Returns the service that runs the typed calls that `head` asks for.
     ///
     /// # Errors
     /// The node has no typed calls, or is not in the cluster of the caller.

@@ -1,7 +1,8 @@
 //! Custom data: small values of the application in the replicated state.
 //!
-//! The `ETag` of a value is the Raft log index of its last write. With `If-Match`, a write succeeds only if the value
-//! still has this `ETag`. With `If-None-Match: *`, it succeeds only if there is no value. All nodes accept writes.
+//! The `ETag` of a value is the Raft log index of its last write. With `If-Match`, a write succeeds
+//! only if the value still has this `ETag`. With `If-None-Match: *`, it succeeds only if there is
+//! no value. All nodes accept writes.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ pub(super) const PAGE_SIZES: RangeInclusive<usize> = 1..=DATA_KEYS_MAX;
 impl ClusterApi {
     pub(super) async fn data(&self, request: &Request, key: String) -> RouteResult {
         let value = match request.method() {
-            // RFC 9110, section 14.5: the part must not be taken for the whole.
+            // RFC 9110, section 14.5: partial content must not be mistaken for the whole value.
             Method::Put if let Some(range) = request.header("content-range") => {
                 let limit = "left out, because a PUT replaces the whole value";
                 return Err(Problem::invalid("content-range", range, limit));
@@ -70,7 +71,8 @@ impl ClusterApi {
         ))
     }
 
-    /// Writes `value` for the sender of `head`; `None` deletes the key. Returns after this node has applied the change.
+    /// Writes `value` for the sender of `head`; `None` deletes the key. Returns after this node has
+    /// applied the change.
     pub(super) async fn write_data(
         &self,
         head: &Request,
@@ -80,7 +82,8 @@ impl ClusterApi {
     ) -> Result<Applied, Problem> {
         check_key(&key)?;
         if key.starts_with("clusterkit:") {
-            // These keys can stop all replicated partitions, or all agents, so they need the same role as a restore.
+            // These keys can stop all replicated partitions, or all agents, so they need the same
+            // role as a restore.
             self.check_access(head, Some(&Endpoint::Manifest))?;
         }
         let formed = self.formed()?;
@@ -97,7 +100,8 @@ impl ClusterApi {
         Ok(applied)
     }
 
-    /// Returns the entry of `key`. With `is_consistent`, it includes all writes that were committed before the call.
+    /// Returns the entry of `key`. With `is_consistent`, it includes all writes that were committed
+    /// before the call.
     pub(super) async fn read_data(
         &self,
         key: &str,
@@ -108,7 +112,9 @@ impl ClusterApi {
         view.state.data(key).cloned().ok_or_else(|| unknown(key))
     }
 
-    /// A restarted node applies its last entries only when a leader confirms them, and must not go back in time until then.
+    /// Returns the view from which custom data is read. A restarted node applies its last entries
+    /// only when a leader confirms them. Until then it reads consistently, so that it never serves
+    /// older data than before the restart.
     async fn data_view(&self, is_consistent: bool) -> Result<Arc<View>, Problem> {
         if is_consistent || self.backend.is_resuming() {
             self.consistent_view().await

@@ -76,12 +76,14 @@ pub(super) enum Endpoint {
     Peer(RpcKind),
     Death,
     Ui(File),
-    /// A gRPC method. [`Self::resolve`] does not find it, because the node may leave its path to the application.
+    /// A gRPC method. [`Self::resolve`] does not find it, because the node may leave its path to
+    /// the application.
     #[cfg(feature = "grpc")]
     Grpc(Rpc),
 }
 
-/// The endpoints without a value in their path. An endpoint is named after its first path.
+/// The endpoints without a value in their path. If an endpoint has several paths, the first one is
+/// its name.
 pub(super) static FIXED: &[(&str, Endpoint)] = &[
     ("/health", Endpoint::Health),
     ("/v1/live", Endpoint::Health),
@@ -143,8 +145,8 @@ const OF_PARTITION: [(&str, OfPartition); 3] = [
 ];
 
 impl Endpoint {
-    /// Returns whether an operator can open the endpoint to plaintext callers: health, metrics, and what clients of the
-    /// Go releases read.
+    /// Returns whether an operator can open the endpoint to plaintext callers: health, metrics, and
+    /// what clients of the Go releases read.
     pub(super) const fn allows_plaintext(&self) -> bool {
         matches!(
             self,
@@ -169,7 +171,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the endpoint of `path`, `None` if there is none. Ignores a trailing slash, like the Go releases.
+    /// Returns the endpoint of `path`, `None` if there is none. Ignores a trailing slash, like the
+    /// Go releases.
     ///
     /// # Errors
     /// A [`Problem`] if the path contains an invalid value, for example an invalid node id.
@@ -241,7 +244,8 @@ impl Endpoint {
         Ok(fixed.or_else(|| File::find(path).map(Self::Ui)))
     }
 
-    /// Returns the path of the endpoint, for `GET /metrics`. Values in the path are replaced by their names.
+    /// Returns the path of the endpoint, for `GET /metrics`. Values in the path are replaced by
+    /// their names.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Peer(kind) => kind.as_str(),
@@ -337,8 +341,9 @@ impl Endpoint {
         }
     }
 
-    /// Returns the parameters that the endpoint accepts with `method`. `None` if it ignores unknown parameters: the
-    /// endpoints of the Go releases do, except under their aliases below `/v1`.
+    /// Returns the parameters that the endpoint accepts with `method`, or `None` if it ignores
+    /// unknown parameters. The endpoints of the Go releases ignore them, except under their aliases
+    /// below `/v1`.
     pub(super) const fn parameters(&self, method: Method) -> Option<&'static [&'static str]> {
         let deletes = matches!(method, Method::Delete);
         Some(match self {
@@ -405,7 +410,8 @@ impl Endpoint {
         })
     }
 
-    /// Returns the parameters that an endpoint of the Go releases accepts under its alias below `/v1`.
+    /// Returns the parameters that an endpoint of the Go releases accepts under its alias below
+    /// `/v1`.
     pub(super) const fn alias_parameters(&self) -> &'static [&'static str] {
         match self {
             Self::Ready => &["synced"],

@@ -1,4 +1,5 @@
-//! The formats of `GET /metrics`, and the choice among them. `metrics` has the values.
+//! The formats of `GET /metrics`, and the content negotiation that chooses among them. The module
+//! `metrics` collects the values.
 
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
@@ -16,7 +17,8 @@ pub(super) enum Exposition {
 }
 
 impl Exposition {
-    /// Returns the format that `request` prefers. Of equals, the first one in this enum wins.
+    /// Returns the format that `request` prefers. If several formats have the same weight, the
+    /// first one in this enum wins.
     pub(super) fn of(request: &Request) -> Self {
         let weight = |kinds: &[&str]| {
             let named = kinds.iter().find_map(|kind| quality(request, kind));

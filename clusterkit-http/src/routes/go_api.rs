@@ -1,4 +1,5 @@
-//! The endpoints of the Go releases that describe the cluster. `api/compat.rs` defines their documents.
+//! The endpoints of the Go releases that describe the cluster. `api/compat.rs` defines their
+//! documents.
 
 use std::collections::BTreeMap;
 
@@ -144,7 +145,8 @@ impl ClusterApi {
             Some((view, leader))
         });
         let Some((view, leader)) = known else {
-            // 404 instead of the usual 503 for this code, because old scripts poll until the 404 stops.
+            // This code usually has status 503. Here it has 404, because old scripts poll until
+            // they no longer get a 404.
             let problem = Problem::new(ProblemCode::NoLeader, "there is no leader at the moment");
             return Response::json(404, &self.with_hints(request, problem));
         };

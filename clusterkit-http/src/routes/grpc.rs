@@ -1,5 +1,5 @@
-//! The gRPC methods. Each converts its message and calls the code behind its HTTP endpoint. `crate::grpc` has the
-//! paths, the messages and the framing.
+//! The gRPC methods. Each converts its message and calls the code behind its HTTP endpoint.
+//! `crate::grpc` has the paths, the messages and the framing.
 
 use std::sync::Arc;
 use std::time::Duration;

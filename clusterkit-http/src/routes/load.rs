@@ -1,4 +1,5 @@
-//! The endpoints below `/v1/load`, and `/v1/move`. Only the leader has the samples; the backend asks it.
+//! The endpoints below `/v1/load`, and `/v1/move`. Only the leader has the load samples, so the
+//! backend queries the leader.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ impl ClusterApi {
         self.backend.balancer().ok_or_else(missing)
     }
 
-    /// `GET /v1/load`, and with the names of keys `GET /v1/load/keys`.
+    /// `GET /v1/load`, and `GET /v1/load/keys`, which also includes the names of keys.
     pub(super) async fn load(&self, request: &Request, has_names: bool) -> RouteResult {
         let limits = 0..=PARTITIONS_MAX as usize;
         let limit = params::number(request, "limit", PARTITIONS_SHOWN, &limits)?;

@@ -1,7 +1,9 @@
-//! [`LoopbackGuard`]: keeps web pages away from a port that only its machine can reach, and that needs no token.
+//! [`LoopbackGuard`]: keeps web pages from using a port that is reachable only from its own machine
+//! and needs no token.
 //!
-//! A browser lets every page send requests to `localhost`, and names the page in `Origin` or `Sec-Fetch-Site`. A page can also
-//! point its own host name at loopback (DNS rebinding), which shows in `Host`. `origin` has the weaker rule of other ports.
+//! A browser lets every page send requests to `localhost`, and identifies the page in `Origin` or
+//! `Sec-Fetch-Site`. A page can also point its own host name at loopback (DNS rebinding), which is
+//! visible in `Host`. The module `origin` has the weaker rule that applies to other ports.
 
 use std::net::IpAddr;
 
@@ -20,7 +22,8 @@ pub struct LoopbackGuard {
 }
 
 impl LoopbackGuard {
-    /// Accepts the pages of `origins`, and the host names in these and in `addresses`.
+    /// Creates a guard that accepts the pages of `origins`, and the host names that occur in
+    /// `origins` or `addresses`.
     pub fn new<'a>(origins: &'a [String], addresses: impl IntoIterator<Item = &'a str>) -> Self {
         let sites = origins.iter().filter_map(|origin| site(origin));
         Self {
@@ -32,10 +35,12 @@ impl LoopbackGuard {
         }
     }
 
-    /// Returns why a request is refused, if it is. `value_of` returns the first header with a name.
+    /// Returns the reason for refusing a request, or `None` if the request is allowed. `value_of`
+    /// returns the value of the first header with the given name.
     #[must_use]
     pub fn refusal<'a>(&self, value_of: impl Fn(&str) -> Option<&'a [u8]>) -> Option<String> {
-        // The port that the client has reached has made its own decision.
+        // The request was forwarded, and the port that the client connected to has already checked
+        // it.
         if value_of(FROM_NODE).is_some() {
             return None;
         }
@@ -60,7 +65,8 @@ impl LoopbackGuard {
                 )
             });
         }
-        // An image or a script has no `Origin`. A link may be followed, because its page cannot read the response.
+        // A request for an image or a script has no `Origin`. Following a hyperlink is allowed,
+        // because the linking page cannot read the response.
         let is_foreign = matches!(header("sec-fetch-site"), Some("cross-site" | "same-site"));
         (is_foreign && header("sec-fetch-dest") != Some("document")).then(|| {
             String::from("a web page of another origin may not embed what this node serves")

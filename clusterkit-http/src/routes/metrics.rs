@@ -1,4 +1,5 @@
-//! `GET /metrics` as Prometheus text, or as the JSON document of the Go releases. Each request reads the values from the current view.
+//! `GET /metrics` as Prometheus text, or as the JSON document of the Go releases. Each request
+//! reads the values from the current view.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +30,8 @@ use crate::backend::MetricData;
 use crate::limit::ProcessLimit;
 use crate::server::{Request, Response};
 
-/// All statuses of a node. Each one is always reported, so that its series exists even if the count is zero.
+/// All statuses of a node. Each one is always reported, so that its series exists even if the count
+/// is zero.
 const STATUSES: [NodeStatus; 4] = [
     NodeStatus::Joining,
     NodeStatus::Active,
@@ -159,7 +161,7 @@ fn status_metrics(registry: &mut Registry, status: &StatusDocument) {
         "1 for the state of the cluster, 0 for the others",
         verdicts,
     );
-    // Every known code has a series. A node of a later release may report others.
+    // Every known code has a series. A node of a later release may report further codes.
     let mut findings = BTreeMap::new();
     for code in CODES {
         findings.insert([("code", *code)], 0);
@@ -376,7 +378,8 @@ fn event_metrics(registry: &mut Registry, events: u64, format: Exposition) {
     );
     let help = "Events of the cluster so far";
     if format == Exposition::OpenMetrics {
-        // OpenMetrics names the family of a counter without `_total`, which would collide with the gauge.
+        // OpenMetrics names the family of a counter without `_total`, which would collide with the
+        // gauge.
         registry.register("events_total", help, Untyped(clamped(events)));
     } else {
         counter(registry, "events", help, events);

@@ -1,8 +1,8 @@
 //! The endpoints of a node: [`ClusterApi`] handles requests on top of a [`Backend`].
 //!
-//! The paths and methods are in `endpoint.rs`, the documents in [`crate::api`]. [`ClusterApi`] reads the view of
-//! the node once per request, so each response shows a single epoch. It makes no decisions about the cluster:
-//! it passes changes to the backend.
+//! The paths and methods are in `endpoint.rs`, the documents in [`crate::api`]. [`ClusterApi`]
+//! reads the view of the node once per request, so each response shows a single epoch. It makes no
+//! decisions about the cluster: it passes changes to the backend.
 
 mod access;
 mod admin;
@@ -78,7 +78,8 @@ const JSON_BYTES: usize = (1 << 20) + (64 << 10);
 /// The largest body of a peer request, except for a snapshot, which contains all custom data.
 const PEER_BYTES: usize = 64 << 20;
 
-/// Maximum number of open gRPC health watches. They need no token, so they must not use up [`ApiLimits::watchers`].
+/// Maximum number of open gRPC health watches. They need no token, so they must not use up
+/// [`ApiLimits::watchers`].
 #[cfg(feature = "grpc")]
 const HEALTH_WATCHERS_MAX: usize = 256;
 
@@ -86,7 +87,8 @@ const HEALTH_WATCHERS_MAX: usize = 256;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ApiLimits {
-    /// Maximum number of open watches, which are streams and long polls. Further requests get 429. Default 4,096.
+    /// Maximum number of open watches, which are streams and long polls. Further requests get 429.
+    /// Default 4,096.
     pub watchers: usize,
     /// Time between two keep-alives on an idle stream. They let both ends notice a dead connection.
     /// Default 5 s.
@@ -107,7 +109,7 @@ const APPLICATION_LABEL: &str = "program";
 
 const NOT_JOINED: &str = "this node has not joined a cluster yet";
 
-/// Paths below these belong to the cluster, also those that do not exist yet.
+/// Paths with these prefixes belong to the cluster, including paths that do not exist yet.
 const RESERVED: &[&str] = &["/v1/", PEER_PATH];
 
 /// Serves all endpoints of a node. It is a [`Handler`] for [`crate::server::Server::serve`].
@@ -171,8 +173,9 @@ impl ClusterApi {
         }
     }
 
-    /// Sets whether the gRPC services for clients are served: `clusterkit.v1.Cluster`, health and reflection.
-    /// Otherwise, which is the default, their paths belong to the application. `clusterkit.v1.Peer` is always served.
+    /// Sets whether the gRPC services for clients are served: `clusterkit.v1.Cluster`, health and
+    /// reflection. Otherwise, which is the default, their paths belong to the application.
+    /// `clusterkit.v1.Peer` is always served.
     #[cfg(feature = "grpc")]
     #[must_use]
     pub const fn grpc(mut self, on: bool) -> Self {
@@ -232,7 +235,8 @@ impl ClusterApi {
         // An unauthenticated caller must not learn whether a path exists.
         self.check_access(head, endpoint.as_ref())?;
         Ok(match endpoint {
-            // Unauthenticated callers must not exhaust the body budget, from which small bodies are exempt.
+            // Unauthenticated callers must not exhaust the body budget, from which small bodies are
+            // exempt.
             Some(endpoint) if Requirement::of(&endpoint, head.method()) == Requirement::Public => {
                 EXEMPT_BODY_BYTES
             }
@@ -353,7 +357,8 @@ impl ClusterApi {
         }
     }
 
-    /// Returns the id of the member that `typed` names. Either of them may have quotes around it.
+    /// Returns the id of the member that `typed` refers to. Both `typed` and the member's id may
+    /// have quotes around them.
     fn member_id(&self, typed: NodeId) -> NodeId {
         let Ok(Formed { view, .. }) = self.formed() else {
             return typed;
@@ -389,8 +394,8 @@ impl ClusterApi {
         Err(Problem::new(ProblemCode::NotReady, message))
     }
 
-    /// Returns how many replicas each node should hold. Cached per topology, because it needs the input of a whole
-    /// plan.
+    /// Returns how many replicas each node should hold. The result is cached per topology, because
+    /// computing it needs the same input as a whole placement plan.
     fn shares(&self, view: &View) -> Shares {
         let epoch = view.topology.epoch();
         let mut known = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
@@ -400,7 +405,8 @@ impl ClusterApi {
         Arc::clone(&known.1)
     }
 
-    /// Returns the leader in `view`, as `/v1/status` reports it: no leader while this node has no quorum.
+    /// Returns the leader in `view`, as `/v1/status` reports it: no leader while this node has no
+    /// quorum.
     fn leadership(&self, view: &View) -> Leadership {
         let known = view.leadership;
         if self.backend.has_quorum() {
@@ -414,8 +420,8 @@ impl ClusterApi {
         }
     }
 
-    /// Waits until this node has applied the committed entry `index`, so that a client can read its own write.
-    /// Returns after [`APPLY_TIMEOUT`] at the latest.
+    /// Waits until this node has applied the committed entry `index`, so that a client can read its
+    /// own write. Returns after [`APPLY_TIMEOUT`] at the latest.
     async fn wait_applied(&self, control: &dyn ControlPlane, index: LogIndex) -> Arc<View> {
         let deadline = clock::deadline(APPLY_TIMEOUT);
         let mut view = control.view();
@@ -428,7 +434,8 @@ impl ClusterApi {
         view
     }
 
-    /// Adds the leader and the epoch that this node knows, if `problem` does not have them and the caller may read.
+    /// Adds the leader and the epoch that this node knows to `problem`, if it does not have them
+    /// and the caller has read permission.
     fn with_hints(&self, head: &Request, problem: Problem) -> Problem {
         let refuses = [ProblemCode::Unauthorized, ProblemCode::Forbidden].contains(&problem.code);
         if refuses || !self.reader(head).may_read() {
@@ -474,7 +481,8 @@ impl ClusterApi {
             .header("allow", allowed)
     }
 
-    /// Counts the response to a request that was handled from `begun_at` on, and records its duration.
+    /// Counts the response to a request whose handling began at `begun_at`, and records its
+    /// duration.
     fn record(&self, endpoint: &str, status: u16, begun_at: Instant) {
         self.count(status);
         let class = match status {
@@ -496,7 +504,7 @@ impl ClusterApi {
     }
 }
 
-/// Returns whether `path` is that of a request between nodes, on any transport.
+/// Returns whether `path` belongs to a request between nodes, on any transport.
 fn is_peer_path(path: &str) -> bool {
     #[cfg(feature = "grpc")]
     if path.starts_with(PEER_SERVICE) {
@@ -531,10 +539,12 @@ fn leader_hint(view: &View) -> Option<LeaderHint> {
     Some(LeaderHint::new(leader.id.clone(), &*leader.address))
 }
 
-/// Waits until [`CLOSING_GRACE`] after shutdown has begun, and returns the error for `request`. This node no longer
-/// receives Raft entries, so a request that waits for one would only delay the shutdown.
+/// Waits until [`CLOSING_GRACE`] after shutdown has begun, and returns the error for `request`.
+/// This node no longer receives Raft entries, so a request that waits for one would only delay the
+/// shutdown.
 ///
-/// Peer requests wait for no entry. They get until the server's own shutdown timeout.
+/// Peer requests do not wait for Raft entries, so they may run until the server's own shutdown
+/// timeout.
 async fn abort_on_shutdown(request: &Request, only_reads: bool) -> Problem {
     if is_peer_path(request.path()) {
         return pending().await;
@@ -555,7 +565,8 @@ async fn abort_on_shutdown(request: &Request, only_reads: bool) -> Problem {
 impl Handler for ClusterApi {
     fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
         let application = self.application(head.path());
-        // A forwarding node presents its own certificate, which grants far more than its client may do.
+        // A forwarding node presents its own certificate, which grants far more permissions than
+        // its client has.
         if application.is_none()
             && head.header(headers::FORWARDED).is_some()
             && matches!(head.caller().proof, clusterkit_base::net::Proof::Key(_))

@@ -1,4 +1,5 @@
-//! The OpenAPI document of all client endpoints, generated from the endpoint table and the document types.
+//! The OpenAPI document of all client endpoints, generated from the endpoint table and the document
+//! types.
 
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::load::Balancing;
@@ -28,7 +29,7 @@ use crate::api::v1::{
 use crate::api::verify::VerifyDocument;
 use crate::api::{Problem, TopologyDocument};
 
-/// The paths with a value in them. [`FIXED`] has the others.
+/// The paths that contain a path parameter. [`FIXED`] has the other paths.
 const WITH_VALUE: [&str; 13] = [
     "/v1/nodes/{id}",
     "/v1/nodes/{id}/drain",
@@ -48,7 +49,7 @@ const WITH_VALUE: [&str; 13] = [
 /// Returns the OpenAPI document of all endpoints, except those that only nodes use.
 ///
 /// # Panics
-/// Never: the paths are those of the table of endpoints.
+/// Never panics, because all paths come from the endpoint table.
 #[must_use]
 pub fn openapi() -> Value {
     let mut schemas = generator(Contract::Serialize);
@@ -88,7 +89,8 @@ pub fn openapi() -> Value {
 fn generator(contract: Contract) -> SchemaGenerator {
     let is_body = matches!(contract, Contract::Deserialize);
     let settings = SchemaSettings::draft2020_12().with(|settings| {
-        // The definitions of the document are those of responses.
+        // The shared schema definitions in the document describe responses, so the schemas of
+        // request bodies are inlined.
         settings.inline_subschemas = is_body;
         settings.definitions_path = "/components/schemas".into();
         settings.meta_schema = None;
@@ -271,7 +273,7 @@ fn schema<T: JsonSchema>(schemas: &mut SchemaGenerator) -> Value {
     schemas.subschema_for::<T>().to_value()
 }
 
-/// Returns the schema of a body. Unlike a response, it may lack fields.
+/// Returns the schema of a request body. Unlike a response, a request body may omit fields.
 fn body<T: JsonSchema>() -> Value {
     generator(Contract::Deserialize)
         .into_root_schema_for::<T>()
@@ -452,7 +454,8 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
     }
 }
 
-/// The response to a change, or with `dry_run` what it would move.
+/// Returns the schema of the response to a change. With `dry_run`, the response instead describes
+/// what the change would move.
 fn changed(schemas: &mut SchemaGenerator, has_preview: bool) -> Value {
     let done = schema::<ChangedDocument>(schemas);
     if has_preview {

@@ -147,7 +147,7 @@ impl ClusterApi {
             .await
     }
 
-    /// Makes an `adjustment` that names no node.
+    /// Applies an `adjustment` that does not refer to a specific node.
     pub(super) async fn adjust_cluster(
         &self,
         request: &Request,
@@ -169,8 +169,9 @@ fn node_ids(name: &str, list: &str) -> Result<Vec<NodeId>, Problem> {
     Ok(ids.into_iter().map(NodeId::new).collect::<Result<_, _>>()?)
 }
 
-/// Adds the members whose ids contain commas and occur in `list`, in place of their parts. A part stays if it names a
-/// member too: stopping more nodes is the safe reading.
+/// Finds the member ids that contain commas and occur in `list`, and adds them to `nodes` in place
+/// of their comma-separated parts. A part stays if it is also a member's id, because it is safer to
+/// assume that more nodes will stop.
 fn add_ids_with_commas(nodes: &mut Vec<NodeId>, list: &str, state: &ClusterState) {
     let list = format!(",{list},");
     let ids = state.nodes().map(|node| &node.id);

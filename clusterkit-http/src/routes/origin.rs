@@ -1,8 +1,8 @@
 //! CSRF protection: rejects changes sent by a web page of another origin.
 //!
-//! A browser lets every page send requests to `localhost` and to addresses in the local network. It names the page's
-//! site in the `Origin` header. Other clients do not set this header. `loopback` has a stricter rule for every route of an
-//! unsecured node on loopback.
+//! A browser lets every page send requests to `localhost` and to addresses in the local network. It
+//! names the page's site in the `Origin` header. Other clients do not set this header. The module
+//! `loopback` has a stricter rule for every route of an unsecured node on loopback.
 
 use std::net::IpAddr;
 
@@ -13,15 +13,15 @@ use crate::api::{Problem, ProblemCode};
 use crate::server::Request;
 
 impl ClusterApi {
-    /// Lets pages of `origins` change the cluster too: the dashboard behind a reverse proxy. Each is spelled as browsers
-    /// send it, such as `https://ops.example.com`.
+    /// Lets pages of `origins` change the cluster too, which the dashboard needs behind a reverse
+    /// proxy. Each origin is spelled as browsers send it, such as `https://ops.example.com`.
     #[must_use]
     pub fn allow_origins(mut self, origins: Vec<String>) -> Self {
         self.origins = origins;
         self
     }
 
-    /// Applies `guard` to all requests, also those for the application.
+    /// Applies `guard` to all requests, including requests for the application.
     #[must_use]
     pub fn guarded_by(mut self, guard: Option<LoopbackGuard>) -> Self {
         self.guard = guard;
@@ -29,7 +29,8 @@ impl ClusterApi {
     }
 
     pub(super) fn check_guard(&self, head: &Request) -> Result<(), Problem> {
-        // Peers only post, and may know this node under any name. A browser's `POST` has an origin.
+        // Peers are exempt, because they may know this node under any name. They send only `POST`
+        // requests, and a browser's `POST` always has an origin.
         let is_peer = || {
             head.method() == Method::Post
                 && is_peer_path(head.path())
@@ -63,7 +64,8 @@ impl ClusterApi {
             head.header("host")
                 .is_some_and(|host| host.eq_ignore_ascii_case(site))
         });
-        // DNS rebinding: the owner of a foreign name can point it at this node after the page has loaded.
+        // DNS rebinding: the owner of a foreign name can point it at this node after the page has
+        // loaded.
         if is_same && site.is_some_and(|site| self.is_own_name(host(site))) {
             return Ok(());
         }
@@ -74,7 +76,8 @@ impl ClusterApi {
         Err(Problem::new(ProblemCode::Forbidden, message))
     }
 
-    /// Returns whether `name` is an address, or a name that a member has announced.
+    /// Returns whether `name` is `localhost`, an IP address, or a host name that a member has
+    /// announced.
     fn is_own_name(&self, name: &str) -> bool {
         let is_announced = || {
             let control = self.backend.control();

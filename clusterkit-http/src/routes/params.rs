@@ -40,7 +40,7 @@ pub(super) fn name<'a>(field: &str, text: &'a str) -> Result<&'a str, Problem> {
     input::value(text).map_err(|limit| Problem::invalid(field, text, limit))
 }
 
-/// Returns the parameter `name` unchanged: a key, or a part of one.
+/// Returns the parameter `name` without trimming it, because it is a key or a part of a key.
 pub(super) fn key(request: &Request, name: &str) -> Result<Option<String>, Problem> {
     let key = request
         .query()
@@ -52,8 +52,8 @@ pub(super) fn key(request: &Request, name: &str) -> Result<Option<String>, Probl
     })
 }
 
-/// Returns the number in the parameter `name`, or `default` if the parameter is missing. A number of milliseconds
-/// (`*_ms`) may be a duration with a unit.
+/// Returns the number in the parameter `name`, or `default` if the parameter is missing. A number
+/// of milliseconds (`*_ms`) may be a duration with a unit.
 pub(super) fn number<T>(
     request: &Request,
     name: &str,
@@ -128,7 +128,8 @@ pub(super) fn accepts(request: &Request, kind: &str) -> bool {
     quality(request, kind).is_some_and(|quality| quality > 0.0)
 }
 
-/// Returns the highest weight with which the header `Accept` names `kind` (RFC 9110, section 12.5.1).
+/// Returns the highest weight with which the header `Accept` names `kind` (RFC 9110, section
+/// 12.5.1).
 pub(super) fn quality(request: &Request, kind: &str) -> Option<f32> {
     let accepted = request.header("accept")?.to_ascii_lowercase();
     let weights = accepted.split(',').filter_map(|range| {

@@ -1,8 +1,9 @@
 //! `POST /peer/v1/<kind>`: handles the requests that [`crate::transport`] sends.
 //!
-//! The headers contain the sender, the cluster and the expected receiver. If the cluster or the receiver is wrong, for
-//! example because another process uses the port, the request is rejected before its body is decoded. The headers are
-//! not proof of identity: in a secured cluster, `access.rs` authenticates the peer.
+//! The headers contain the sender, the cluster and the expected receiver. If the cluster or the
+//! receiver is wrong, for example because another process uses the port, the request is rejected
+//! before its body is decoded. The headers are not proof of identity: in a secured cluster,
+//! `access.rs` authenticates the peer.
 
 use bytes::Bytes;
 use clusterkit_base::transport::{PeerError, RpcKind};
@@ -66,7 +67,8 @@ impl ClusterApi {
         // A joining node has no cluster and no member id yet.
         let may_omit_ids = matches!(kind, RpcKind::Join | RpcKind::Certificate);
         if kind == RpcKind::Identify {
-            // The response only identifies this node. Nodes that bootstrapped two clusters must find each other.
+            // The response only identifies this node. Nodes that bootstrapped two clusters must
+            // find each other.
             return Ok(());
         }
         match (request.header(CLUSTER), own.cluster) {

@@ -1,4 +1,5 @@
-//! The access rules: which principal may send which request. The manual's page "Security" shows them to operators.
+//! The access rules: which principal may send which request. The manual's page "Security" shows
+//! them to operators.
 
 use clusterkit_base::transport::RpcKind;
 use clusterkit_core::security::{Permission, Principal};
@@ -62,8 +63,10 @@ impl Requirement {
             Self::Node(kind) => match principal {
                 Principal::Member(_) => true,
                 Principal::Newer(_) => kind == RpcKind::Identify || is_raft_rpc(kind),
-                // The receiver decides which Raft messages it still needs from a removed member. The other responses
-                // tell the member that it was removed. It may not follow the log, or it could do so forever.
+                // The receiver decides which Raft messages it still needs from a removed member.
+                // The responses to the other allowed requests tell the member that it was removed.
+                // The member may not pull the Raft log, because it could otherwise keep following
+                // the log forever.
                 Principal::Former(_) => {
                     let allowed = [RpcKind::Identify, RpcKind::Heartbeat, RpcKind::Join];
                     allowed.contains(&kind) || is_raft_rpc(kind)

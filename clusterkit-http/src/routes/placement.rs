@@ -1,7 +1,8 @@
-//! The endpoints about placement: rebalance and its preview, explanations, and changes of weight, zone and
-//! configuration.
+//! The endpoints about placement: rebalance and its preview, explanations, and changes of weight,
+//! zone and configuration.
 //!
-//! `clusterkit_core::explain` finds the reasons. This module only reads requests and writes responses.
+//! `clusterkit_core::explain` finds the reasons. This module only reads requests and writes
+//! responses.
 
 use std::sync::Arc;
 

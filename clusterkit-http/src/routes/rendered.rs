@@ -1,4 +1,5 @@
-//! [`Rendered`]: the cache of serialized topologies and deltas, which all watchers that keep up share.
+//! [`Rendered`]: the cache of serialized topologies and deltas. All watchers that are up to date
+//! share its entries.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -40,7 +41,8 @@ enum Document {
 struct Entry {
     /// The topologies from which the document is made.
     sources: Vec<(ClusterId, Epoch)>,
-    /// Filled outside the lock of the map, so that rendering one document does not block the others.
+    /// Filled outside the lock of the map, so that rendering one document does not block the
+    /// others.
     bytes: Arc<OnceLock<Option<Bytes>>>,
 }
 
@@ -70,7 +72,8 @@ impl Rendered {
         })
     }
 
-    /// Returns `topology` in the format of the Go releases, which `document` makes.
+    /// Returns `topology` serialized in the format of the Go releases. `document` builds the
+    /// document in that format.
     pub(super) fn legacy<T: Serialize>(
         &self,
         topology: &Topology,

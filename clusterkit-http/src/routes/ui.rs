@@ -1,6 +1,7 @@
 //! The dashboard: `/ui/`. Its files are in the directory `ui`, without a build step.
 //!
-//! All its links and redirects are relative, so that it works under the path prefix of a reverse proxy.
+//! All its links and redirects are relative, so that it works under the path prefix of a reverse
+//! proxy.
 
 use crate::server::{Request, Response};
 
@@ -12,7 +13,8 @@ pub(super) struct File {
     text: &'static str,
 }
 
-/// The content security policy: nothing from other sites runs in the page, and no other site can frame it.
+/// The content security policy: nothing from other sites runs in the page, and no other site can
+/// frame it.
 const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'";
 

@@ -1,8 +1,9 @@
 //! The endpoints for the topology and the events, with watches, long polls and event streams.
 //!
-//! A stream produces data only when its connection can send it. So a slow watcher does not delay others, and
-//! its next document is always the newest topology. A node that is cut off from the quorum ends its watches, because
-//! their silence would say that nothing has changed.
+//! A stream produces data only when its connection can send it. So a slow watcher does not delay
+//! others, and its next document is always the newest topology. A node that is cut off from the
+//! quorum ends its watches, because a client would take a silent watch to mean that nothing has
+//! changed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,7 @@ use crate::api::{Problem, ProblemCode};
 use crate::limit::ProcessLimit;
 use crate::server::{Request, Response};
 
-/// An epoch below that of every cluster, for watchers without a topology.
+/// An epoch lower than any cluster's epoch, for watchers that have no topology yet.
 pub(super) const NO_EPOCH: Epoch = Epoch(0);
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -40,7 +41,8 @@ const INTERVAL_MAX_MS: u64 = 5_000;
 /// Largest and default number of events on a page.
 const EVENTS_PAGE_MAX: usize = 1_000;
 const EVENTS_PAGE_DEFAULT: usize = 100;
-/// No cluster reaches this cursor, the largest exact number of JavaScript. From it on, a client asks for new events only.
+/// The largest integer that JavaScript represents exactly. No cluster reaches this cursor, so a
+/// client that sends it, or a larger one, asks for new events only.
 const FROM_NOW_ON: EventSeq = EventSeq((1 << 53) - 1);
 
 impl ClusterApi {
@@ -74,7 +76,8 @@ impl ClusterApi {
         Ok(unbuffered(topologies(watch)))
     }
 
-    /// Opens a watch with deltas for the sender of `head`, which has the epoch `after`.
+    /// Opens a watch with deltas for the sender of `head`. `after` is the epoch that the sender
+    /// already has.
     pub(super) async fn open_watch(
         &self,
         head: &Request,
@@ -98,15 +101,16 @@ impl ClusterApi {
         })
     }
 
-    /// Returns where a watch after the epoch `after` begins. An epoch that the cluster has not reached is that of another
-    /// cluster, whose client needs the present topology.
+    /// Returns the view and the epoch from which to start a watch for a client that has the epoch
+    /// `after`. An epoch that this cluster has not reached comes from another cluster, so that
+    /// client needs the whole current topology.
     async fn start_of_watch(&self, after: Epoch) -> Result<(Formed, Epoch), Problem> {
         if self.backend.is_cut_off() {
             return Err(cut_off());
         }
         let mut formed = self.formed()?;
         if after > formed.view.topology.epoch() {
-            // This node may only be behind.
+            // The epoch may be valid, and this node may just be lagging.
             formed.view = self.consistent_view().await?;
         }
         let is_foreign = after > formed.view.topology.epoch();
@@ -162,7 +166,7 @@ impl ClusterApi {
             return Err(cut_off());
         }
         if cursor > Some(newest) {
-            // This node may only be behind.
+            // The cursor may be valid, and this node may just be lagging.
             formed.view = self.consistent_view().await?;
         }
         let state = &formed.view.state;
@@ -172,7 +176,8 @@ impl ClusterApi {
             return Err(Problem::new(ProblemCode::CursorExpired, message));
         }
         let (mut events, missed) = state.events_after(cursor.unwrap_or_default());
-        // A client with a cursor must learn that it missed events. Without a cursor, it gets all kept events.
+        // A client with a cursor must learn that it missed events. Without a cursor, it gets all
+        // kept events.
         if missed && let Some(cursor) = cursor {
             let oldest = events
                 .first()
@@ -237,7 +242,8 @@ fn cut_off() -> Problem {
     Problem::new(ProblemCode::NotReady, message)
 }
 
-/// Returns the cursor: the header `Last-Event-ID` of a client that reconnects, or the parameter `name`.
+/// Returns the cursor: the header `Last-Event-ID` of a client that reconnects, or the parameter
+/// `name`.
 fn after(request: &Request, name: &str) -> Result<Option<u64>, Problem> {
     let resumed = request.header("last-event-id").map(str::to_owned);
     let given = params::text(request, name);
@@ -266,7 +272,8 @@ impl Kinds {
     }
 }
 
-/// A watch of the topology, over HTTP or gRPC. It needs no history: a slow client gets one delta over several epochs.
+/// A watch of the topology, over HTTP or gRPC. It needs no history: a slow client gets one delta
+/// over several epochs.
 pub(super) struct TopologyWatch {
     reader: Reader,
     control: Arc<dyn ControlPlane>,
@@ -291,7 +298,8 @@ pub(super) enum Update {
 }
 
 impl TopologyWatch {
-    /// Waits for the next update. Fails if the client may no longer read, or if the node was removed or is cut off.
+    /// Waits for the next update. Fails if the client may no longer read, or if the node was
+    /// removed or is cut off.
     pub(super) async fn next(&mut self) -> Result<Update, Problem> {
         sleep_until(self.next_at).await;
         let is_newer = |view: &View| view.topology.epoch() > self.known;
@@ -332,8 +340,8 @@ fn topologies(watch: TopologyWatch) -> impl Stream<Item = Bytes> + Send {
     })
 }
 
-/// Returns the first view that `is_wanted`, or `None` after `limit`. Other views do not extend the wait. Fails if the node
-/// is cut off.
+/// Returns the first view for which `is_wanted` is true, or `None` after the timeout `limit`. Other
+/// views do not extend the timeout. Fails if the node is cut off from the quorum.
 async fn wait_for_view(
     control: &dyn ControlPlane,
     reader: &Reader,

@@ -14,13 +14,14 @@ use crate::limit::ProcessLimit;
 /// Backoff after a failed accept, for example because no file descriptor is free.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Accepts and serves connections until the service closes, then waits until the last connection has ended.
+/// Accepts and serves connections until the service closes, then waits until the last connection
+/// has ended.
 pub(super) fn accept(listener: Box<dyn Listener>, service: Service) -> Task {
     Task::spawn(accept_loop(listener, service))
 }
 
 async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
-    // Tells the owner of a panic too.
+    // Signals closing when this loop ends, so that the owner of the server also notices a panic.
     let _closed = service.closing().clone().drop_guard();
     let mut slots = Slots::new(service.clone());
     let mut connections = tokio::task::JoinSet::new();

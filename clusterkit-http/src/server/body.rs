@@ -17,13 +17,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::budget::Share;
 
-/// Maximum number of bytes that are read and discarded from an oversized body, so that the sender gets the error
-/// response instead of a connection reset. For larger bodies the connection is closed.
+/// Maximum number of bytes that are read and discarded from an oversized body, so that the sender
+/// gets the error response instead of a connection reset. For larger bodies the connection is
+/// closed.
 const DRAIN_MAX_BYTES: usize = 16 << 20;
 /// Timeout for discarding these bytes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// During shutdown, how long the server waits for an idle response body, and for a client that does not acknowledge the
-/// close of its connection.
+/// During shutdown, how long the server waits for an idle response body, and for a client that does
+/// not acknowledge the close of its connection.
 pub(super) const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum memory reserved for a body before it arrives.
 const RESERVE_MAX_BYTES: usize = 1 << 20;
@@ -35,8 +36,8 @@ pub(crate) enum ResponseBody {
     Application(ApplicationBody),
 }
 
-/// The body of an application's response. It may be an endless stream, so during shutdown it fails once it has been
-/// idle for [`SHUTDOWN_IDLE_TIMEOUT`].
+/// The body of an application's response. It may be an endless stream, so during shutdown it fails
+/// once it has been idle for [`SHUTDOWN_IDLE_TIMEOUT`].
 pub(crate) struct ApplicationBody {
     body: UnsyncBoxBody<Bytes, io::Error>,
     closing: CancellationToken,
@@ -166,8 +167,8 @@ pub(super) async fn read(
     Ok(first.unwrap_or_else(|| all.freeze()))
 }
 
-/// The body of a request as a stream. It needs no share of the budget: flow control bounds what has arrived and was not
-/// polled.
+/// The body of a request as a stream. It needs no share of the body budget, because flow control
+/// bounds the data that has arrived but has not been polled yet.
 pub(super) struct Streamed {
     /// `None` after an error.
     body: Option<Incoming>,
@@ -259,6 +260,7 @@ async fn drain(body: &mut Incoming) {
             }
         }
     };
-    // After the timeout the error response is sent anyway, but a sender that is still writing may not read it.
+    // After the timeout the error response is sent anyway, but a sender that is still writing may
+    // not read it.
     let _ = timeout(DRAIN_TIMEOUT, draining).await;
 }

@@ -1,7 +1,7 @@
 //! The body budget: limits the total memory of all request bodies.
 //!
-//! A body is charged from its first large chunk until its request has been handled. One address gets at most half of
-//! the budget, so that it cannot starve the others.
+//! A body is charged from its first large chunk until its request has been handled. One address
+//! gets at most half of the budget, so that it cannot starve the others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +9,8 @@ use std::sync::{Mutex, PoisonError};
 
 use clusterkit_base::net::site;
 
-/// Smaller bodies are not charged, so heartbeats and probes still pass when the budget is exhausted.
+/// Smaller bodies are not charged, so heartbeats and probes still pass when the budget is
+/// exhausted.
 pub(crate) const EXEMPT_BODY_BYTES: usize = 16 << 10;
 
 /// The memory for the bodies of all requests.
@@ -25,7 +26,7 @@ struct Used {
     by_address: BTreeMap<IpAddr, usize>,
 }
 
-/// The part of the budget that one body takes. Dropping it returns the part.
+/// The part of the budget that one body uses. Dropping the share returns it to the budget.
 #[derive(Debug)]
 pub(super) struct Share<'a> {
     budget: &'a Budget,
@@ -39,7 +40,7 @@ impl Budget {
         Self { limit, used }
     }
 
-    /// Returns the empty share of a body that comes from `address`.
+    /// Returns an initially empty share for a body that comes from `address`.
     pub(super) fn share(&self, address: IpAddr) -> Share<'_> {
         Share {
             budget: self,
@@ -61,7 +62,8 @@ impl Budget {
 }
 
 impl Share<'_> {
-    /// Grows the share to `bytes`. Returns whether the budget allows that. The only body in the budget always fits.
+    /// Grows the share to `bytes`. Returns whether the budget allows that. A body always fits if no
+    /// other body uses the budget.
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
         if bytes <= EXEMPT_BODY_BYTES.max(self.bytes) {
             return true;
@@ -87,7 +89,7 @@ impl Share<'_> {
         fits
     }
 
-    /// Returns all but `bytes` to the budget.
+    /// Shrinks the share to `bytes`, and returns the rest to the budget.
     pub(super) fn shrink(&mut self, bytes: usize) {
         let kept = if bytes <= EXEMPT_BODY_BYTES { 0 } else { bytes };
         let Some(freed @ 1..) = self.bytes.checked_sub(kept) else {

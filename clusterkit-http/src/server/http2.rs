@@ -1,4 +1,4 @@
-//! Serves connections that begin with HTTP/2, as those of gRPC clients do.
+//! Serves connections that begin with HTTP/2, as the connections of gRPC clients do.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -25,7 +25,8 @@ use super::usage::TrackedBody;
 /// The HTTP/2 connection preface. No HTTP/1.1 request begins with it.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// An executor that runs a connection's requests in the connection's own task, so that they end with it.
+/// An executor that runs a connection's requests in the connection's own task, so that they end
+/// with it.
 #[derive(Clone)]
 struct Requests(UnboundedSender<BoxFuture<'static, ()>>);
 
@@ -38,8 +39,9 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Requests {
     }
 }
 
-/// Serves a connection until it ends. After `ending`, in-flight requests are completed. The client may have vanished,
-/// so the connection is then closed shortly after the last request, without waiting for the client.
+/// Serves a connection until it ends. Once `ending` is cancelled, in-flight requests are completed.
+/// The client may have vanished, so the connection is then closed shortly after the last request,
+/// without waiting for the client.
 pub(super) async fn serve<S>(
     stream: StallGuard,
     service: S,

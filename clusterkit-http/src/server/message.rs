@@ -20,11 +20,12 @@ use tokio_util::sync::CancellationToken;
 use crate::Method;
 use crate::query::Query;
 
-/// A request. Its body has been read, unless the handler [streams](super::Handler::streams_body) it.
+/// A request. Its body has been read, unless the handler [streams](super::Handler::streams_body)
+/// it.
 #[derive(Clone)]
 pub struct Request {
     pub(crate) method: Method,
-    /// The method, also if it is [`Method::Other`].
+    /// The exact method, even if `method` is [`Method::Other`].
     #[cfg(feature = "tower")]
     pub(crate) exact_method: hyper::Method,
     /// Set if the connection can be upgraded.
@@ -32,7 +33,7 @@ pub struct Request {
     pub(crate) target: Uri,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
-    /// A streamed body, until the handler takes it from one of the clones.
+    /// A streamed body, until the handler takes it from one of the clones of this request.
     pub(crate) streamed: Option<Arc<Mutex<Option<BodyStream>>>>,
     pub(crate) caller: Caller,
     pub(crate) closing: Closing,
@@ -105,11 +106,12 @@ impl Request {
         &self.body
     }
 
-    /// Returns the body in chunks. If the handler [streams](super::Handler::streams_body) it, the sender can continue
-    /// only as fast as they are consumed.
+    /// Returns the body in chunks. If the handler [streams](super::Handler::streams_body) it, the
+    /// sender can continue only as fast as they are consumed.
     ///
-    /// The stream ends with an error if the body exceeds its limit ([`io::ErrorKind::FileTooLarge`]), if the connection
-    /// breaks, or if a streamed body was taken before.
+    /// The stream ends with an error if the body exceeds its limit
+    /// ([`io::ErrorKind::FileTooLarge`]), if the connection breaks, or if a streamed body was taken
+    /// before.
     pub fn body_stream(&self) -> impl Stream<Item = io::Result<Bytes>> + Send + Unpin + use<> {
         self.take_body().into_data_stream()
     }
@@ -132,7 +134,8 @@ impl Request {
         &self.caller
     }
 
-    /// Returns a signal for the shutdown of the server. Handlers that wait need it.
+    /// Returns a signal for the shutdown of the server. A handler that waits for something should
+    /// also watch this signal.
     #[must_use]
     pub fn closing(&self) -> Closing {
         self.closing.clone()
@@ -163,14 +166,14 @@ pub(crate) enum Content {
     Whole(Bytes),
     /// An endless stream. It ends when the server shuts down.
     Stream(BoxStream<'static, Bytes>),
-    /// A body that is sent to its end, even during shutdown. An error aborts the connection, so that the client does
-    /// not mistake the response for complete.
+    /// A body that is sent to its end, even during shutdown. An error aborts the connection, so
+    /// that the client does not mistake the response for complete.
     #[cfg_attr(
         not(feature = "tower"),
         allow(dead_code, reason = "only application services have such responses")
     )]
     Body(UnsyncBoxBody<Bytes, io::Error>),
-    /// What follows a response with status 101.
+    /// The upgraded connection that follows a response with status 101.
     #[cfg(feature = "tower")]
     Tunnel(super::tunnel::Tunnel),
 }
@@ -217,8 +220,8 @@ impl Response {
         )
     }
 
-    /// Creates a response with `document` as JSON. Creates an empty response with status 500 if `document` cannot
-    /// be serialized; the documents of this crate always can.
+    /// Creates a response with `document` as JSON. Creates an empty response with status 500 if
+    /// `document` cannot be serialized. The documents of this crate can always be serialized.
     #[must_use]
     pub fn json<T: Serialize>(status: u16, document: &T) -> Self {
         match serde_json::to_vec(document) {
@@ -233,7 +236,8 @@ impl Response {
         Self::typed(status, "application/json", body.into())
     }
 
-    /// Creates a response that sends each of `parts` as soon as it is available. It ends when the server stops.
+    /// Creates a response that sends each of `parts` as soon as it is available. It ends when the
+    /// server stops.
     #[must_use]
     pub fn stream(
         status: u16,

@@ -2,8 +2,9 @@
 //!
 //! It speaks HTTP/1.1, and with the feature `tower` also HTTP/2, which gRPC needs.
 //!
-//! Call [`Server::bind`], then [`Server::serve`]. The server itself does not depend on clusters. The handler
-//! in [`crate::routes`] has the endpoints of a node, and an application may serve its own handler.
+//! Call [`Server::bind`], then [`Server::serve`]. The server itself does not depend on clusters.
+//! The handler in [`crate::routes`] has the endpoints of a node, and an application may serve its
+//! own handler.
 
 mod accept;
 mod bind;
@@ -92,8 +93,8 @@ impl Server {
         })
     }
 
-    /// Returns a server that also accepts the connections of `other`, within the same limits. Its address stays that of
-    /// `self`.
+    /// Returns a server that also accepts the connections of `other`, within the same limits. The
+    /// merged server keeps the address of `self`.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         let listener = Box::new(Merged(self.listener, other.listener));
@@ -106,8 +107,8 @@ impl Server {
         self.local
     }
 
-    /// Starts serving requests with `handler`. The server runs until the returned [`RunningServer`] is shut down or
-    /// dropped. Must be called within a tokio runtime.
+    /// Starts serving requests with `handler`. The server runs until the returned [`RunningServer`]
+    /// is shut down or dropped. Must be called within a tokio runtime.
     #[must_use]
     pub fn serve(self, handler: Arc<dyn Handler>, limits: ServerLimits) -> RunningServer {
         let closing = CancellationToken::new();
@@ -149,9 +150,10 @@ impl RunningServer {
         self.closing.clone().cancelled_owned()
     }
 
-    /// Shuts the server down gracefully. It accepts no new connections, ends the endless streams and waits for
-    /// in-flight requests. An application response that has nothing to send for half a second is aborted. After `limit`
-    /// the server closes the remaining connections. Returns whether all requests finished in time.
+    /// Shuts the server down gracefully. It accepts no new connections, ends the endless streams
+    /// and waits for in-flight requests. An application response that has nothing to send for half
+    /// a second is aborted. After `limit` the server closes the remaining connections. Returns
+    /// whether all requests finished in time.
     ///
     /// # Cancel safety
     /// Dropping the future closes all connections at once.

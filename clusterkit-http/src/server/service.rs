@@ -112,7 +112,7 @@ impl Service {
         &self.shared.closing
     }
 
-    /// Returns the usage of a new connection from `site`.
+    /// Returns the usage tracker for a new connection from `site`.
     pub(super) fn usage(&self, site: IpAddr, is_reserved: bool) -> Usage {
         Usage::begin(
             &self.shared.clock,
@@ -122,8 +122,8 @@ impl Service {
         )
     }
 
-    /// Responds with 503 on a connection above the limit and closes it, without waiting. If the handshake is not ready
-    /// at once, there is no response.
+    /// Responds with 503 on a connection above the limit and closes it, without waiting. If the
+    /// handshake is not ready at once, there is no response.
     pub(crate) fn reject(arrival: Arrival) {
         let Some(Ok((mut stream, _))) = arrival.handshake.now_or_never() else {
             return;
@@ -201,7 +201,8 @@ impl Service {
             ended = served.as_mut() => ended,
             () = ending.cancelled() => {
                 if !self.shared.closing.is_cancelled() && usage.is_idle() {
-                    // A request may still be arriving, but so slowly that others need the slot more.
+                    // A request may still be arriving, but so slowly that others need the slot
+                    // more.
                     return;
                 }
                 served.as_mut().graceful_shutdown();
@@ -209,7 +210,8 @@ impl Service {
             }
         };
         if let Err(error) = ended {
-            // Happens for clients that do not read their response, for invalid requests and for slow ones.
+            // Happens for clients that do not read their response, for invalid requests and for
+            // slow ones.
             tracing::trace!(%address, %error, "connection ended early");
             return;
         }
@@ -237,7 +239,8 @@ impl Service {
             }
             None => return,
         };
-        // That runtime may be blocked, and an idle link must not wait for it.
+        // The runtime that serves the link may be blocked, and closing an idle link must not wait
+        // for that runtime.
         let abandoned = async {
             ending.cancelled().await;
             let was_idle = usage.is_idle();
@@ -254,8 +257,8 @@ impl Service {
 }
 
 impl Shared {
-    /// Returns whether the caller begins with HTTP/2. Returns `None` if it sends nothing in time, or the
-    /// connection must end.
+    /// Returns whether the caller begins with the HTTP/2 preface. Returns `None` if the caller
+    /// sends nothing in time, or the connection must end.
     #[cfg(feature = "tower")]
     async fn is_http2(&self, stream: &mut StallGuard, ending: &CancellationToken) -> Option<bool> {
         let begins = timeout(
@@ -300,14 +303,16 @@ impl Shared {
         finish(method, response, &self.closing)
     }
 
-    /// Accepts the upgrade that `request` offers, if it is one of ours. Also returns the protocol.
+    /// Accepts the upgrade that `request` offers, if it is to a link or to typed calls. Also
+    /// returns the name of the protocol.
     fn upgrade(
         &self,
         request: &mut Request,
         in_flight: &InFlight,
     ) -> Option<(Upgrade, &'static str)> {
         let protocol = request.headers.get(UPGRADE)?;
-        // Through a forwarding node, a client would send requests of its own choice with that node's key.
+        // A forwarded request may not upgrade, because its client could then send arbitrary
+        // requests with the forwarding node's key.
         if request.headers.contains_key(FORWARDED) {
             return None;
         }

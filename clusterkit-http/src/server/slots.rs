@@ -1,7 +1,8 @@
 //! Connection slots: which new connection gets one, and which idle connection is evicted for it.
 //!
-//! Idle connections cannot keep other callers out, and busy ones cannot keep peers and probes out: a connection that
-//! gets no ordinary slot gets a reserved one, on which `service.rs` refuses clients at once.
+//! Idle connections cannot keep other callers out, and busy connections cannot keep peers and
+//! probes out. A connection that gets no ordinary slot gets a reserved slot, on which `service.rs`
+//! refuses clients at once.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -108,11 +109,13 @@ impl Pool {
         } else {
             free > 0 || Usage::evict_one(self.usages.iter())
         };
-        // A futile wait would delay all connections in the backlog.
+        // Wait only if a slot is or will become free. A futile wait would delay all connections in
+        // the listen backlog.
         if has_room { self.wait().await } else { None }
     }
 
-    /// Acquires a slot, and evicts only if none becomes free: a new connection has time to send its request.
+    /// Acquires a slot, and evicts connections only if no slot becomes free during a short wait.
+    /// This gives a new connection time to send its request.
     async fn acquire_after_wait(&self) -> Option<OwnedSemaphorePermit> {
         if self.size == 0 {
             return None;

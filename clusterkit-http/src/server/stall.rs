@@ -1,11 +1,14 @@
-//! Closes connections whose writes stall, and keeps handling requests whose sender has disconnected.
+//! Closes connections whose writes stall, and keeps handling requests whose sender has
+//! disconnected.
 //!
-//! hyper has a timeout for receiving a request, but none for sending the response. If a watcher's machine loses power,
-//! the connection would stay open until the kernel closes it, after about 15 minutes.
+//! hyper has a timeout for receiving a request, but none for sending the response. If a watcher's
+//! machine loses power, the connection would stay open until the kernel closes it, after about 15
+//! minutes.
 //!
-//! hyper also drops a request when its sender closes the connection, even if the request arrived completely. A busy
-//! node reads its requests late. It would then drop every heartbeat, because the senders have already timed out. So
-//! while a request is open, this module delays reporting EOF to hyper.
+//! hyper also drops a request when its sender closes the connection, even if the request arrived
+//! completely. A busy node reads its requests late. It would then drop every heartbeat, because the
+//! senders have already timed out. So while a request is open, this module delays reporting EOF to
+//! hyper.
 
 use std::future::Future;
 use std::io;
@@ -19,15 +22,16 @@ use tokio::time::{Sleep, sleep};
 
 use super::usage::Usage;
 
-/// Delay before hyper sees EOF. It is long enough for a handler that does not wait, and short enough not to hold a slot
-/// that another connection needs.
+/// Delay before hyper sees EOF. It is long enough for a handler that does not wait, and short
+/// enough not to hold a slot that another connection needs.
 const EOF_GRACE: Duration = Duration::from_millis(50);
 
 /// A connection whose writes fail after they have stalled for `write_timeout`.
 pub(super) struct StallGuard {
     stream: Peeked,
     write_timeout: Duration,
-    /// Shows whether a request is open. `None`: one may have arrived that the server has not seen yet.
+    /// Shows whether a request is open. `None` if a request may have arrived that the server has
+    /// not seen yet.
     usage: Option<Usage>,
     /// Set while a write waits.
     stalled: Option<Pin<Box<Sleep>>>,

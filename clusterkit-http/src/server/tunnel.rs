@@ -1,7 +1,8 @@
 //! [`Tunnel`]: relays an upgraded connection, such as a WebSocket.
 //!
-//! hyper gives an upgraded connection away for good. The server must still count and close it, and so must the owner of
-//! a key. So they keep the real connection, and give the application one end of an in-memory pipe.
+//! hyper gives up all control of an upgraded connection. But the server must still count the
+//! connection and be able to close it, and so must the owner of a key. So they keep the real
+//! connection, and give the application one end of an in-memory pipe.
 
 use std::fmt;
 use std::future::{pending, ready};
@@ -22,7 +23,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, split};
 /// The capacity of a pipe in each direction.
 const PIPE_BYTES: usize = 32 << 10;
 
-/// The connection of a client that gets status 101, and the connection to whatever serves it.
+/// The connection of a client that gets status 101, paired with the connection to the handler or
+/// node that serves this client.
 pub struct Tunnel {
     client: OnUpgrade,
     server: BoxStream,
@@ -51,7 +53,8 @@ impl Tunnel {
 
     /// Returns a tunnel from `client` to a pipe, and the other end of the pipe for a handler.
     pub(crate) async fn to_pipe(client: OnUpgrade) -> io::Result<(Self, OnUpgrade)> {
-        // Only a connection of hyper creates an `OnUpgrade`, so one serves a request on the pipe.
+        // Only a hyper connection can create an `OnUpgrade`, so we run one on the pipe and send it
+        // a dummy upgrade request.
         let (mut near, far) = duplex(PIPE_BYTES);
         let request = b"GET / HTTP/1.1\r\nconnection: upgrade\r\nupgrade: pipe\r\n\r\n";
         near.write_all(request).await?;
@@ -67,14 +70,14 @@ impl Tunnel {
             .serve_connection(TokioIo::new(far), service)
             .with_upgrades();
         served.await.map_err(io::Error::other)?;
-        // The whole response is in the pipe, and nothing else.
+        // Discard the dummy response. All of it is in the pipe, and nothing else is.
         let _discarded = near.read(&mut [0; 256]).await?;
         let upgrade = upgrade.into_inner().ok_or(io::ErrorKind::BrokenPipe)?;
         Ok((Self::new(client, Box::new(near)), upgrade))
     }
 
-    /// Relays bytes until the server's side closes, or the client's side breaks. It begins when the response has been
-    /// sent.
+    /// Relays bytes until the server's side closes, or the client's side breaks. It begins when the
+    /// response has been sent.
     ///
     /// # Cancel safety
     /// Dropping the future closes both connections.
@@ -113,8 +116,8 @@ impl Tunnel {
 
 /// Returns whether a request with these headers asks for a protocol that a handler may accept.
 ///
-/// After an upgrade to HTTP/2 or TLS, the connection would carry further requests, which no node checks or routes. curl
-/// and Java offer `h2c` with ordinary requests.
+/// After an upgrade to HTTP/2 or TLS, the connection would carry further requests, which no node
+/// checks or routes. curl and Java offer `h2c` with ordinary requests.
 pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
     let carries_requests = |protocol: &[u8]| {
         let protocol = protocol.trim_ascii().to_ascii_lowercase();

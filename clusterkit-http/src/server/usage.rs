@@ -1,4 +1,5 @@
-//! Tracks whether each connection is idle or busy. `slots.rs` uses this to choose which one to evict.
+//! Tracks whether each connection is idle or busy. `slots.rs` uses this to choose which one to
+//! evict.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -29,9 +30,9 @@ struct Inner {
     ending: CancellationToken,
     /// The caller's address, as grouped by `net::site`.
     site: IpAddr,
-    /// Whether it has one of the reserved slots.
+    /// Whether the connection has one of the reserved slots.
     is_reserved: bool,
-    /// Whether another node has sent a request on it.
+    /// Whether another node has sent a request on the connection.
     is_peer: AtomicBool,
 }
 
@@ -47,7 +48,8 @@ pub(super) struct InFlight {
 }
 
 impl Usage {
-    /// Returns the usage of a new connection, which closes on `ending`. `clock` counts the requests of the server.
+    /// Returns the usage tracker for a new connection, which closes when `ending` is cancelled.
+    /// `clock` counts the requests of the server.
     pub(super) fn begin(
         clock: &AtomicU64,
         ending: CancellationToken,
@@ -109,7 +111,8 @@ impl Usage {
         self.0.is_peer.load(Ordering::Relaxed)
     }
 
-    /// Evicts the longest-idle connection of `all`, peer connections last. Returns whether there was one.
+    /// Evicts the longest-idle connection of `all`, peer connections last. Returns whether there
+    /// was one.
     pub(super) fn evict_one<'a>(all: impl Iterator<Item = &'a Self>) -> bool {
         let open = all.filter(|usage| usage.is_open() && !usage.0.ending.is_cancelled());
         let idle = open.filter_map(|usage| Some((usage.idle_since()?, usage)));
@@ -124,7 +127,8 @@ impl Usage {
 }
 
 impl InFlight {
-    /// Records the class of an accepted request. Returns whether the slot of its connection may serve it.
+    /// Records the class of an accepted request. Returns whether the slot of its connection may
+    /// serve it.
     pub(super) fn admit(&self, class: RequestClass) -> bool {
         if class == RequestClass::Peer {
             self.usage.0.is_peer.store(true, Ordering::Relaxed);

@@ -14,8 +14,8 @@ use tokio::time::{Sleep, sleep};
 
 use super::{REROUTED_GRACE, StreamedBody, WholeBody, set_grpc_status};
 
-/// Returns a body that fails when `end` completes, with its output as the message. A body of known length goes on as
-/// long as its data keeps coming.
+/// Returns a body that fails when `end` completes, with the output of `end` as the error message. A
+/// body of known length continues as long as its data keeps arriving.
 pub fn until(
     body: StreamedBody,
     end: impl Future<Output = &'static str> + Send + 'static,
@@ -77,11 +77,12 @@ impl Body for Until {
     }
 }
 
-/// Returns `body` with a type that has no errors. After an error, a gRPC response ends with the status `UNKNOWN`, and a
-/// body of known length ends short of it.
+/// Converts `body` to an infallible body type. After an error, a gRPC response ends with the status
+/// `UNKNOWN`, and a body of known length ends before reaching that length.
 ///
-/// Any other body would look complete. So it unwinds the task that polls it, without a panic message, which makes the
-/// server reset the stream or close the connection. In a build with `panic = "abort"` it can only end, with a warning.
+/// Any other body would look complete if it simply ended. So it unwinds the task that polls it,
+/// without a panic message, which makes the server reset the stream or close the connection. In a
+/// build with `panic = "abort"` the body can only end, and log a warning.
 #[must_use]
 pub fn without_errors(body: StreamedBody, is_grpc: bool) -> WholeBody {
     let body = Some(body);

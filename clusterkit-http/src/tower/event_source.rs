@@ -6,7 +6,8 @@ use hyper::header::{
     CONTENT_TYPE, HeaderMap, HeaderValue, ORIGIN,
 };
 
-/// The request of a browser's `EventSource`, which reconnects after the end of a stream, but never after an error status.
+/// The request of a browser's `EventSource`, which reconnects after the end of a stream, but never
+/// after an error status.
 #[derive(Debug)]
 pub struct EventSource {
     origin: Option<HeaderValue>,
@@ -27,13 +28,15 @@ impl EventSource {
     /// Returns a stream without events, which replaces a node's temporary refusal.
     #[must_use]
     pub fn retry(self) -> Response<&'static str> {
-        // No empty line follows, at which a client may reset its `Last-Event-ID`.
+        // The body has no empty line, because a client may reset its `Last-Event-ID` at an empty
+        // line.
         let mut response = Response::new(": the node cannot serve this stream now\n");
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if let Some(origin) = self.origin {
-            // A failed CORS check would end it too, and this response reveals nothing.
+            // A failed CORS check would also stop the `EventSource` from reconnecting. Allowing any
+            // origin is safe, because this response reveals nothing.
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             headers.insert(
                 ACCESS_CONTROL_ALLOW_CREDENTIALS,

@@ -1,8 +1,8 @@
-//! The header and trailer fields of forwarded messages: hop-by-hop fields (RFC 9110, section 7.6.1), `Forwarded`
-//! (RFC 7239), and the timeout and the trailers of gRPC.
+//! The header and trailer fields of forwarded messages: hop-by-hop fields (RFC 9110, section
+//! 7.6.1), `Forwarded` (RFC 7239), and the timeout and the trailers of gRPC.
 //!
-//! The connections between nodes are HTTP/1.1, which carries only trailers that the head has announced. So the owner
-//! packs all trailers of a gRPC response into one.
+//! The connections between nodes are HTTP/1.1, which carries only trailers that the head has
+//! announced. So the owner packs all trailers of a gRPC response into a single trailer.
 
 use std::fmt::NumBuffer;
 use std::net::IpAddr;
@@ -24,7 +24,8 @@ pub(super) const PACKED: &str = "x-clusterkit-trailers";
 
 const TIMEOUT: &str = "grpc-timeout";
 
-/// The units of [`TIMEOUT`] in nanoseconds, and the limit of its number: eight digits.
+/// The units of [`TIMEOUT`] with their length in nanoseconds, and its largest value, which has
+/// eight digits.
 const TIMEOUT_UNITS: [(char, u128); 6] = [
     ('n', 1),
     ('u', 1_000),
@@ -35,7 +36,8 @@ const TIMEOUT_UNITS: [(char, u128); 6] = [
 ];
 const TIMEOUT_MAX: u128 = 99_999_999;
 
-/// The fields that are never forwarded. The first [`FRAMING`] of them describe the bodies of an exchange.
+/// The fields that are never forwarded. The first [`FRAMING`] of them describe the bodies of an
+/// exchange.
 static HOP_BY_HOP: [HeaderName; 6] = [
     TE,
     TRANSFER_ENCODING,
@@ -46,8 +48,8 @@ static HOP_BY_HOP: [HeaderName; 6] = [
 ];
 const FRAMING: usize = 2;
 
-/// The fields that stay although `Connection` names them. A client must not shed its credentials, the framing of its
-/// body, or what proxies in front have recorded about it.
+/// The fields that are kept even if `Connection` names them. A client must not be able to strip its
+/// credentials, the framing of its body, or what earlier proxies have recorded about it.
 static PROTECTED: [HeaderName; 7] = [
     UPGRADE,
     AUTHORIZATION,
@@ -58,7 +60,8 @@ static PROTECTED: [HeaderName; 7] = [
     TRANSFER_ENCODING,
 ];
 
-/// Removes the fields that concern only one connection. With `keeps_upgrade`, the next hop gets the upgrade too.
+/// Removes the fields that concern only one connection. With `keeps_upgrade`, the next hop gets the
+/// upgrade too.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
     remove_fields(headers, &HOP_BY_HOP, keeps_upgrade);
 }
@@ -69,7 +72,8 @@ pub(super) fn remove_connection_options(headers: &mut HeaderMap, keeps_upgrade: 
 }
 
 fn remove_fields(headers: &mut HeaderMap, always: &[HeaderName], keeps_upgrade: bool) {
-    // Most messages have none, and one pass costs less than a lookup for each name.
+    // Most messages have none of these fields, and one pass over the headers costs less than a
+    // lookup for each name.
     let present = headers
         .keys()
         .filter(|name| *name == UPGRADE || always.contains(name));
@@ -118,7 +122,7 @@ pub(super) fn forwarded(
     host: Option<&HeaderValue>,
     scheme: Option<&str>,
 ) -> String {
-    // Every request gets one, and `format!` would take several times as long.
+    // This runs for every request, and `format!` would take several times as long.
     let mut element = String::with_capacity(64);
     match client.map(|address| address.to_canonical()) {
         Some(IpAddr::V4(address)) => {
@@ -164,7 +168,8 @@ pub(super) fn deduct_timeout(headers: &mut HeaderMap, spent: Duration) {
     }
 }
 
-/// Returns `body` with its trailers packed into one, which it announces in `headers`.
+/// Returns `body` with all its trailers packed into a single trailer, and announces that trailer in
+/// `headers`.
 pub(super) fn pack_trailers(body: StreamedBody, headers: &mut HeaderMap) -> StreamedBody {
     if body.is_end_stream() {
         return body;

@@ -1,6 +1,8 @@
-//! [`Muxes`]: the shared links ([`crate::link`]) to each node, for the small requests of `proxy.rs`.
+//! [`Muxes`]: the shared links ([`crate::link`]) to each node, for the small requests of
+//! `proxy.rs`.
 //!
-//! A request opens one if all others are full. Requests have HTTP connections of their own if the node takes no link, or is silent.
+//! A request opens a new link if all existing links are full. Requests fall back to HTTP
+//! connections of their own if the node accepts no link, or is silent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,14 +27,15 @@ const CLOSED_BACKOFF: Duration = Duration::from_secs(1);
 /// How long requests wait for a link to open. A proxy may let the upgrade hang.
 const OPENING_MAX: Duration = Duration::from_millis(500);
 
-/// If no frame arrives this long after a request, the connection takes no more until one does. The node may have lost
-/// power, and a request that is sent to it cannot go to the next owner.
+/// If no frame arrives for this long after a request, the link accepts no more requests until a
+/// frame arrives. The node may have lost power, and a request that was already sent to it cannot be
+/// retried on the next owner.
 const SILENCE_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
 pub(super) struct Muxes(Mutex<BTreeMap<String, Vec<Arc<Mux>>>>);
 
-/// A connection. It closes when the last request on it has ended, and [`Muxes`] has dropped it.
+/// One shared link. It closes when the last request on it has ended and [`Muxes`] has dropped it.
 #[derive(Debug)]
 pub(super) struct Mux {
     shared: Arc<Shared>,
@@ -54,13 +57,14 @@ struct State {
     phase: Phase,
     queued: Frames,
     last_id: u32,
-    /// The last request that is no longer in `queued`.
+    /// The id of the last request that was moved from `queued` to the link's output.
     written_id: u32,
-    /// The requests that the server holds. One with a parked response has no sender.
+    /// The requests that the server holds. A request whose response is parked has no channel
+    /// sender.
     waiting: BTreeMap<u32, Option<oneshot::Sender<Frame>>>,
-    /// When the first request after the last frame that has arrived was sent.
+    /// When the first request was sent since a frame last arrived.
     silent_since: Option<Instant>,
-    /// Whether a ping was sent since then.
+    /// Whether a ping was sent since `silent_since`.
     has_pinged: bool,
 }
 
@@ -69,7 +73,7 @@ enum Phase {
     #[default]
     Opening,
     Open,
-    /// It takes no more requests. Another connection may be opened from this time on.
+    /// The link accepts no more requests. Another link may be opened from the given time on.
     Closed(Instant),
 }
 
@@ -80,22 +84,23 @@ pub(super) struct Call {
     response: oneshot::Receiver<Frame>,
 }
 
-/// What the server has made of a request.
+/// How the server has responded to a request.
 pub(super) enum Outcome {
     Whole(Response<Bytes>),
-    /// With the ticket of the response.
+    /// The response is parked, and can be fetched with this ticket.
     Parked(HeaderValue),
     /// No handler has seen the request.
     Refused,
 }
 
 impl Muxes {
-    /// Returns a link to `address` with room for one more request. If there is none, begins to open one.
+    /// Returns a link to `address` with room for one more request. If there is none, begins to open
+    /// one.
     pub(super) fn get(&self, client: &HttpClient, address: &str) -> Arc<Mux> {
         let mut muxes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_spent =
             |mux: &Mux| matches!(mux.shared.lock().phase, Phase::Closed(at) if at <= clock::now());
-        // This table has one reference, and each request has another.
+        // This table holds one reference to the link, and each request holds another.
         let has_room =
             |mux: &&Arc<Mux>| Arc::strong_count(mux) <= link::REQUESTS_MAX && !is_spent(mux);
         if let Some(mux) = muxes.get(address).into_iter().flatten().find(has_room) {
@@ -129,7 +134,8 @@ impl Mux {
         }
     }
 
-    /// Queues a request. Returns `None` if it is too large, or the connection takes no more.
+    /// Queues a request. Returns `None` if the request is too large, or the link accepts no more
+    /// requests.
     pub(super) fn send(
         self: Arc<Self>,
         method: &str,
@@ -144,7 +150,7 @@ impl Mux {
             state.close(Duration::ZERO);
         }
         if state.silent_since.is_some_and(|at| at + SILENCE_MAX <= now) {
-            // Perhaps only the handlers are slow.
+            // The node may be alive and only its handlers slow, so ping it.
             if !std::mem::replace(&mut state.has_pinged, true) {
                 state.queued.signal(Kind::Ping, 0);
                 self.shared.changed.notify_one();
@@ -174,7 +180,7 @@ impl Mux {
 }
 
 impl Call {
-    /// Waits for the outcome. After an error, it is unknown.
+    /// Waits for the outcome of the request. An error means that the outcome is unknown.
     pub(super) async fn outcome(&mut self) -> io::Result<Outcome> {
         let closed = |_| io::Error::other("the connection has closed");
         let frame = (&mut self.response).await.map_err(closed)?;
@@ -237,7 +243,8 @@ impl State {
     }
 }
 
-/// The task of a connection. However it ends, the requests that were written and still wait fail.
+/// The task that drives a link. Whatever ends the task, all requests that were written and still
+/// await a response fail.
 struct Driver(Arc<Shared>);
 
 impl Driver {
@@ -259,7 +266,7 @@ impl Driver {
                     Err(error) => return tracing::debug!(address, %error, "a link ended"),
                 },
                 () = shared.changed.notified() => {
-                    // Requests that have arrived already join this write.
+                    // Yield, so that requests that have already arrived can join this write.
                     tokio::task::yield_now().await;
                     let mut state = shared.lock();
                     state.written_id = state.last_id;

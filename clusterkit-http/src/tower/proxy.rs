@@ -1,9 +1,10 @@
-//! [`Proxy`]: forwards a request to another node over HTTP/1.1, with its streams and its upgrade. `OwnerLayer` in the
-//! crate `clusterkit` chooses the node, and decides when a stream ends.
+//! [`Proxy`]: forwards a request to another node over HTTP/1.1, with its streams and its upgrade.
+//! `OwnerLayer` in the crate `clusterkit` chooses the node, and decides when a stream ends.
 //!
-//! A stream has a connection of its own, so TCP applies back-pressure and a stalled stream delays no other. Small
-//! exchanges share links (`multiplexed.rs`), or else a bounded pool for each address. A stream, or a request whose handler
-//! waits, takes a stream slot instead of a place in the pool, so that it cannot starve them.
+//! A stream has a connection of its own, so TCP applies back-pressure and a stalled stream delays
+//! no other. Small exchanges share links (`multiplexed.rs`), or else a bounded pool for each
+//! address. A stream, or a request whose handler waits, takes a stream slot instead of a connection
+//! slot in the pool, so that it cannot starve the small exchanges.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -44,13 +45,15 @@ pub use crate::server::tunnel::Tunnel;
 use crate::server::tunnel::is_upgrade;
 use crate::{headers, link, trace};
 
-/// How long a request waits for a place in the pool.
+/// How long a request waits for a connection slot in the pool.
 const POOL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long an exchange keeps its place in the pool, before it counts as a long poll and takes a stream slot.
+/// How long an exchange keeps its connection slot in the pool before it is treated as a long poll
+/// and takes a stream slot.
 const POOL_USE_MAX: Duration = Duration::from_millis(100);
 
-/// How often a request without a response checks that the owner is reachable. TCP can take 15 minutes to give up.
+/// How often a request without a response checks that the owner is reachable. TCP can take 15
+/// minutes to give up.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// For how long other requests share the result of such a check.
@@ -59,13 +62,14 @@ const PROBE_LIFETIME: Duration = Duration::from_secs(5);
 /// The maximum number of stream slots.
 const STREAMS_MAX: usize = 8_192;
 
-/// The delay before a parked response is fetched again from an owner without a free connection slot.
+/// The delay before a parked response is fetched again from an owner without a free connection
+/// slot.
 const FETCH_BACKOFF: Duration = Duration::from_millis(200);
 
 const NO_SLOT: &str = "this node forwards as many streams as it may: 8,192, and at most an eighth \
                        of its open-file limit (ulimit -n)";
 
-/// A lookup by a string would parse the name for each request.
+/// The parsed name of the relay header. A lookup by a string would parse the name for each request.
 static RELAY_NAME: HeaderName = HeaderName::from_static(headers::RELAY);
 
 /// The slots for the streams that a node forwards. Clones share them.
@@ -117,7 +121,8 @@ pub struct Outgoing {
     /// Whether the client has asked for the upgrade over HTTP/2.
     is_connect: bool,
     slot: Option<OwnedSemaphorePermit>,
-    /// Up to when the time spent on this node has been deducted from `grpc-timeout`.
+    /// The instant up to which the time spent on this node has already been deducted from
+    /// `grpc-timeout`.
     deducted_at: Instant,
 }
 
@@ -129,7 +134,8 @@ pub enum Reply {
     Whole(WholeBody),
     /// A body that is still arriving.
     Stream(StreamedBody),
-    /// Another protocol. The caller runs the tunnel, and keeps the stream slot until it ends.
+    /// The connection is upgraded to another protocol. The caller runs the tunnel, and keeps the
+    /// stream slot until the tunnel ends.
     Upgrade(Tunnel, Option<OwnedSemaphorePermit>),
 }
 
@@ -143,13 +149,14 @@ impl fmt::Debug for Outgoing {
 }
 
 impl Outgoing {
-    /// Returns whether the request can be sent again. Of a long body, only the beginning is kept.
+    /// Returns whether the request can be sent again. Only the beginning of a long body is kept for
+    /// a retry.
     #[must_use]
     pub fn can_retry(&self) -> bool {
         self.upload.can_replay()
     }
 
-    /// Returns the response for the client if its body could not be read.
+    /// Returns the error for the client if the request's body could not be read.
     #[must_use]
     pub fn failure(&self) -> Option<Problem> {
         self.upload.failure()
@@ -186,7 +193,8 @@ impl Proxy {
     pub fn new(network: Arc<dyn Network>, slots: StreamSlots) -> Self {
         let mut limits = ClientLimits::default();
         if let Some(files) = network.open_file_limit() {
-            // The servers of the process may take more than half, and each other node has a pool.
+            // The servers of the process may use more than half of the file descriptors, and there
+            // is one pool for each other node.
             limits.connections_per_address = limits.connections_per_address.min(files / 16);
         }
         let client = HttpClient::over(network, limits);
@@ -198,15 +206,15 @@ impl Proxy {
         }
     }
 
-    /// Multiplexes small requests on a link. Only for requests to cluster ports.
+    /// Multiplexes small requests on shared links. Use this only for requests to cluster ports.
     #[must_use]
     pub fn multiplexed(mut self) -> Self {
         self.muxes = Some(Arc::default());
         self
     }
 
-    /// Prepares a request for forwarding by the node `by`. `client` is the sender's address, unless the extensions have
-    /// a [`Caller`].
+    /// Prepares a request for forwarding by the node `by`. `client` is the sender's address, unless
+    /// the extensions have a [`Caller`].
     ///
     /// # Errors
     /// The body cannot be read, or the request needs a stream slot and none is free.
@@ -221,7 +229,7 @@ impl Proxy {
         by: &str,
     ) -> Result<Outgoing, Box<Problem>> {
         let prepared_at = clock::now();
-        // On a relay, the last element describes the client already.
+        // On a relay, the last element of the header `Forwarded` already describes the client.
         if head.headers.remove(&RELAY_NAME).is_none() {
             append_forwarded(&mut head, client);
         }
@@ -289,7 +297,8 @@ impl Proxy {
         request: &mut Outgoing,
         rerouted: impl Future<Output = ()>,
     ) -> Result<Response<Reply>, HttpError> {
-        // The handler may take any time, as it may for a client of the owner itself.
+        // There is no timeout: the handler may take arbitrarily long, as it may for a client that
+        // is connected to the owner directly.
         let unreachable = async {
             sleep(PROBE_INTERVAL).await;
             while Box::pin(self.is_reachable(address)).await {
@@ -416,7 +425,8 @@ impl Proxy {
         mux.send(request.method.as_str(), target, headers, body)
     }
 
-    /// Fetches a parked response. Its handler has run, so no error means that the request was not sent.
+    /// Fetches a parked response. Its handler has already run, so an error here never means that
+    /// the request was not sent.
     async fn fetch(&self, address: &str, ticket: HeaderValue) -> io::Result<Response<Download>> {
         let attempt = || async {
             let message = Request::get(link::PATH).header(HOST, address);
@@ -463,7 +473,7 @@ impl Proxy {
                 head.headers.remove(name);
             }
         } else if request.is_connect && head.status.is_success() {
-            // The client would take it for an open tunnel.
+            // The client would mistake this response for an open tunnel.
             return Err(HttpError::protocol(address, "the upgrade was ignored"));
         }
         let reply = if is_upgraded {
@@ -495,7 +505,7 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Moves a response from the pool, of which it has the `permit`, to a stream slot.
+    /// Moves a streamed response from its slot in the pool, which `permit` holds, to a stream slot.
     fn stream(
         &self,
         mut body: Download,
@@ -506,7 +516,8 @@ impl Proxy {
         if body.permit.is_some() {
             return body.boxed_unsync();
         }
-        // The handler has run, and most such responses end at once.
+        // No stream slot is free. Allow a grace period, because the handler has already run and
+        // most such responses end at once.
         body.permit = permit;
         until(body.boxed_unsync(), async {
             sleep(REROUTED_GRACE).await;
@@ -520,7 +531,8 @@ fn whole(data: Bytes, is_sized: bool) -> WholeBody {
     if is_sized {
         return Full::new(data).boxed_unsync();
     }
-    // The response to `HEAD` for a stream. From an empty body, a server would derive the length 0.
+    // This is the response to a `HEAD` request for a stream. Given a plain empty body, a server
+    // would derive a content length of 0.
     StreamBody::new(stream::empty::<Result<Frame<Bytes>, !>>()).boxed_unsync()
 }
 
@@ -550,14 +562,15 @@ fn connect_to_upgrade(head: &mut Parts) -> bool {
     };
     head.method = Method::GET;
     head.headers.insert(UPGRADE, protocol);
-    // HTTP/2 has no key. It protects against caches, and there is none between nodes.
+    // HTTP/2 has no WebSocket key, so use a fixed one. The key protects against caches, and there
+    // is no cache between nodes.
     let key = HeaderValue::from_static("AAAAAAAAAAAAAAAAAAAAAA==");
     head.headers.insert(SEC_WEBSOCKET_KEY, key);
     true
 }
 
-/// Appends an element that describes the client to the header `Forwarded`. `client` is its address, unless the
-/// extensions have a [`Caller`].
+/// Appends an element that describes the client to the header `Forwarded`. `client` is its address,
+/// unless the extensions have a [`Caller`].
 pub fn append_forwarded(head: &mut Parts, client: Option<IpAddr>) {
     let caller = head.extensions.get::<Caller>();
     let scheme = caller.map(|caller| match caller.proof {
@@ -575,7 +588,8 @@ pub fn append_forwarded(head: &mut Parts, client: Option<IpAddr>) {
     }
 }
 
-/// Shortens the `grpc-timeout` of a request by the time that it has `spent` before [`Proxy::prepare`].
+/// Shortens the `grpc-timeout` of a request by the time that it has `spent` before
+/// [`Proxy::prepare`].
 pub fn deduct_timeout(head: &mut Parts, spent: Duration) {
     fields::deduct_timeout(&mut head.headers, spent);
 }
@@ -585,8 +599,8 @@ fn authority(uri: &Uri) -> Option<HeaderValue> {
     HeaderValue::try_from(uri.authority()?.as_str()).ok()
 }
 
-/// Puts a tunnel between the client and the handler of a request that [`can_upgrade`]. After a response that accepts
-/// the upgrade, the caller runs it.
+/// Puts a tunnel between the client and the handler of a request that [`can_upgrade`]. After a
+/// response that accepts the upgrade, the caller runs the tunnel.
 ///
 /// # Cancel safety
 /// After the future is dropped, the request cannot upgrade.
@@ -605,7 +619,8 @@ where
     Erased(Box::pin(body)).boxed_unsync()
 }
 
-/// Unlike `map_frame`, it keeps the size hint.
+/// A body whose data and error types are erased. Unlike `map_frame`, this wrapper keeps the size
+/// hint.
 struct Erased<B>(Pin<Box<B>>);
 
 impl<B: Body<Error: Into<BodyError>>> Body for Erased<B> {

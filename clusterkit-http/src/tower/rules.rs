@@ -1,5 +1,6 @@
-//! What passes between a client and an application. `OwnerLayer` and the agent both apply these rules, on every node, so
-//! that the result of a request does not depend on the node that the client has reached.
+//! The rules for which headers pass between a client and an application. `OwnerLayer` and the agent
+//! both apply these rules, on every node, so that the result of a request does not depend on the
+//! node that the client has reached.
 
 use clusterkit_base::input;
 use hyper::body::Body;
@@ -18,10 +19,12 @@ use crate::link;
 use crate::server::mark_refusal;
 use crate::server::tunnel::is_upgrade;
 
-/// The largest head of a request with a key. It leaves a forwarding node 1 KiB below the limit of the cluster port.
+/// The maximum size of the head of a request with a key. It is 1 KiB below the limit of the cluster
+/// port, which leaves room for the headers that a forwarding node adds.
 pub const HEAD_MAX_BYTES: usize = 63 << 10;
 
-/// The headers of a request that only the agent on its owner may set for the application, or that concern only nodes.
+/// The request headers that only the agent on the owner may set for the application, or that
+/// concern only nodes.
 const SET_BY_NODES: [&str; 6] = [
     "x-clusterkit-partition",
     "x-clusterkit-fencing-token",
@@ -31,13 +34,14 @@ const SET_BY_NODES: [&str; 6] = [
     FORWARDED,
 ];
 
-/// The extension of a response that a node has made, not the application. Only such a response may claim that no handler
-/// has seen the request.
+/// A response extension which marks that a node created the response, not the application. Only
+/// such a response may claim that no handler has seen the request.
 #[derive(Clone, Copy, Debug)]
 pub struct FromNode;
 
-/// Removes from an arriving request what concerns only its connection, and what only nodes may tell each other. Call it
-/// before looking for the key, which must not come from a header that the application will not get.
+/// Removes from an arriving request the headers that concern only its connection, and the headers
+/// that only nodes may send to each other. Call this before looking for the key, which must not
+/// come from a header that the application will not get.
 pub fn clean_request(headers: &mut HeaderMap) {
     fields::remove_connection_options(headers, is_upgrade(headers));
     remove_where(headers, |name| {
@@ -45,8 +49,8 @@ pub fn clean_request(headers: &mut HeaderMap) {
     });
 }
 
-/// Removes from a request what an application in another process must not get: the cluster's tokens, and the headers
-/// that it would take for its agent's.
+/// Removes from a request what an application in another process must not get: the cluster's
+/// tokens, and any headers that the application would believe its agent had set.
 pub fn clean_foreign_request(headers: &mut HeaderMap) {
     remove_where(headers, |name| {
         SET_BY_NODES.iter().any(|reserved| reads_as(name, reserved))
@@ -61,7 +65,8 @@ pub fn clean_foreign_request(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns whether a server may take the header `name` for `other`. CGI and WSGI read `_` as `-`, and PHP also `.`.
+/// Returns whether a server may interpret the header `name` as the header `other`. CGI and WSGI
+/// read `_` as `-`, and PHP also reads `.` as `-`.
 #[must_use]
 pub fn reads_as(name: &str, other: &str) -> bool {
     let fold = |byte| {
@@ -74,7 +79,7 @@ pub fn reads_as(name: &str, other: &str) -> bool {
     name.len() == other.len() && name.bytes().map(fold).eq(other.bytes().map(fold))
 }
 
-/// Returns about how many bytes `head` has in HTTP/1.1.
+/// Returns the approximate size of `head` in HTTP/1.1, in bytes.
 #[must_use]
 pub fn head_bytes(head: &Parts) -> usize {
     let lines = head
@@ -85,14 +90,15 @@ pub fn head_bytes(head: &Parts) -> usize {
     target.map_or(0, |target| target.as_str().len()) + lines.sum::<usize>()
 }
 
-/// Returns whether a client has sent `body` without announcing its length. The application then gets it in chunks, even
-/// if a node has received all of it.
+/// Returns whether a client has sent `body` without announcing its length. The application then
+/// gets it in chunks, even if a node has received all of it.
 pub fn is_chunked(headers: &HeaderMap, body: &impl Body) -> bool {
     let has_length = || body.size_hint().exact().is_some() || headers.contains_key(CONTENT_LENGTH);
     !body.is_end_stream() && (headers.contains_key(TRANSFER_ENCODING) || !has_length())
 }
 
-/// Replaces the hop-by-hop headers of a request by those for the next connection, which is HTTP/1.1.
+/// Replaces the hop-by-hop headers of a request with the headers for the next connection, which is
+/// HTTP/1.1.
 pub fn prepare_hop(headers: &mut HeaderMap, keeps_upgrade: bool, is_chunked: bool) {
     fields::remove_hop_by_hop(headers, keeps_upgrade);
     if is_chunked {
@@ -101,8 +107,8 @@ pub fn prepare_hop(headers: &mut HeaderMap, keeps_upgrade: bool, is_chunked: boo
     }
 }
 
-/// Removes from a handler's response the headers that would instruct a forwarding node. The handler may have copied them
-/// from the response to a request of its own.
+/// Removes from a handler's response the headers that would instruct a forwarding node. The handler
+/// may have copied them from the response to a request of its own.
 pub fn clean_response<B>(response: &mut Response<B>) {
     if response.extensions().get::<FromNode>().is_none() {
         remove_where(response.headers_mut(), |name| {
@@ -111,12 +117,14 @@ pub fn clean_response<B>(response: &mut Response<B>) {
     }
 }
 
-/// Cleans the response of an application in another process. That application may know nothing of ClusterKit, so its
-/// status 429 or 503 promises nothing unless it sets `x-clusterkit-no-effect` itself.
+/// Cleans the response of an application in another process. That application may know nothing of
+/// ClusterKit, so its status 429 or 503 promises nothing unless it sets `x-clusterkit-no-effect`
+/// itself.
 pub fn clean_foreign_response<B>(response: &mut Response<B>) {
     let status = response.status();
     if status == StatusCode::MISDIRECTED_REQUEST && response.headers().contains_key(UNSEEN) {
-        // The application relays the refusal of another request. Clients would repeat this one.
+        // The application is relaying the refusal of another request. With status 421, clients
+        // would retry this request.
         *response.status_mut() = StatusCode::BAD_GATEWAY;
     }
     let headers = response.headers_mut();
@@ -125,7 +133,9 @@ pub fn clean_foreign_response<B>(response: &mut Response<B>) {
     mark_refusal(status.as_u16(), headers, false);
 }
 
-/// Removes the headers or trailers of such a response that would make a client retry, except for the application's own promise.
+/// Removes the headers or trailers that would make a client retry from the response of an
+/// application in another process. The application's own promise that the request had no effect is
+/// kept.
 pub fn clean_foreign_fields(fields: &mut HeaderMap) {
     let is_relayed = fields.keys().any(|name| name.as_str() == UNSEEN);
     remove_where(fields, |name| {

@@ -1,5 +1,5 @@
-//! [`Upload`]: the body of a request that `proxy.rs` forwards. It keeps its beginning, so that a request that the owner
-//! has refused can go to the next owner.
+//! [`Upload`]: the body of a request that `proxy.rs` forwards. The beginning of the body is kept,
+//! so that a request that the owner has refused can be retried on the next owner.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -21,7 +21,8 @@ use crate::api::{Problem, ProblemCode};
 /// A body up to this size is received before it is forwarded.
 pub(super) const SMALL_BYTES: u64 = 64 << 10;
 
-/// How long a body of unknown length is awaited. That of a unary gRPC call comes just after the head.
+/// How long to wait for a body of unknown length before streaming it. The body of a unary gRPC call
+/// arrives just after the head.
 const SMALL_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A body of known length up to this size can be sent again.
@@ -94,12 +95,13 @@ impl Upload {
         }
     }
 
-    /// Returns whether the body can be sent again however much of it was sent.
+    /// Returns whether the body can be sent again, no matter how much of it was already sent.
     pub(super) fn is_bounded(&self) -> bool {
         self.length().is_some_and(|length| length <= REPLAY_BYTES)
     }
 
-    /// Returns the body from its beginning, if that is still there. The body of an earlier call must have been dropped.
+    /// Returns the body from its beginning, or `None` if the beginning is no longer buffered. The
+    /// body that an earlier call returned must have been dropped.
     pub(super) fn replay(&self) -> Option<StreamedBody> {
         match self {
             Self::Whole(data) => {
@@ -217,7 +219,8 @@ impl Body for Replay {
     }
 }
 
-/// Returns the response to a request whose body failed with `error`, perhaps at a limit of the application.
+/// Returns the response to a request whose body failed with `error`, perhaps at a limit of the
+/// application.
 fn problem(error: &io::Error) -> Problem {
     let first = error.get_ref().map(|inner| inner as &(dyn Error + 'static));
     let mut causes = std::iter::successors(first, |&cause| cause.source());

@@ -1,4 +1,5 @@
-//! [`FramedTransport`]: the sending end of a [`CustomTransport`]. The receiving end is in `inbox.rs`.
+//! [`FramedTransport`]: the sending end of a [`CustomTransport`]. The receiving end is in
+//! `inbox.rs`.
 
 use std::sync::Arc;
 
@@ -15,7 +16,8 @@ use super::frame;
 use super::rpc::{self, Identity};
 use crate::client::HttpResponse;
 
-/// The implementation of [`Transport`] over a [`CustomTransport`]. Nodes create it; applications do not need it.
+/// The implementation of [`Transport`] over a [`CustomTransport`]. Nodes create it; applications do
+/// not need it.
 #[doc(hidden)] // for the node
 #[derive(Clone, Debug)]
 pub struct FramedTransport {
@@ -24,7 +26,7 @@ pub struct FramedTransport {
 }
 
 impl FramedTransport {
-    /// Creates a transport without a cluster.
+    /// Creates a transport that does not belong to a cluster yet.
     #[must_use]
     pub fn new(custom: Arc<dyn CustomTransport>) -> Self {
         let identity = Identity::default();

@@ -1,10 +1,11 @@
 //! The frames that a custom transport carries. `custom.rs` and `inbox.rs` are the two ends.
 //!
-//! A request is one line of text, then the body. The line has the kind and the values of the headers (wire versions,
-//! cluster, sender, receiver), separated by spaces. A missing value is empty, and further fields are ignored.
+//! A request is one line of text, then the body. The line has the kind and the values of the
+//! headers (wire versions, cluster, sender, receiver), separated by spaces. A missing value is
+//! empty, and further fields are ignored.
 //!
-//! A response is the HTTP status (2 bytes, big-endian), then the body. With [`UNREACHABLE`] and [`INTERRUPTED`], the
-//! node has not responded, and the body is the reason.
+//! A response is the HTTP status (2 bytes, big-endian), then the body. With [`UNREACHABLE`] and
+//! [`INTERRUPTED`], the node has not responded, and the body is the reason.
 
 use bytes::Bytes;
 use clusterkit_base::transport::RpcKind;

@@ -1,7 +1,8 @@
 //! [`GrpcTransport`]: sends RPCs to other nodes as calls of the gRPC service `Peer`.
 //!
-//! A new connection is probed with an empty `Identify`, which has no effect. So the transport knows whether the peer has
-//! the service before it sends a real request, and never sends one twice.
+//! A new connection is probed with an empty `Identify`, which has no effect. So the transport knows
+//! whether the peer has the service before it sends a real request, and never sends a real request
+//! twice.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -28,22 +29,24 @@ use crate::grpc::proto::PeerMessage;
 use crate::grpc::{codec, status};
 use crate::http2::{Http2Connection, Http2Error};
 
-/// How long a peer without the service gets HTTP/1.1, before it is probed again.
+/// How long HTTP/1.1 is used for a peer that lacks the service, before the peer is probed again.
 const FALLBACK_PERIOD: Duration = Duration::from_secs(10);
 
-/// Opening a connection has three steps, each worth one connect timeout: the connect, the HTTP/2 handshake, the probe.
+/// Opening a connection has three steps: the connect, the HTTP/2 handshake and the probe. The
+/// overall timeout allows one connect timeout for each step.
 const OPEN_STEPS: u32 = 3;
 
 const GRPC_STATUS: &str = "grpc-status";
 
-/// The gRPC implementation of [`Transport`]. It uses HTTP/1.1 for a peer that speaks no HTTP/2 or lacks the service.
-/// Clones share connections and identity.
+/// The gRPC implementation of [`Transport`]. It uses HTTP/1.1 for a peer that speaks no HTTP/2 or
+/// lacks the service. Clones share connections and identity.
 #[derive(Clone, Debug)]
 pub struct GrpcTransport {
     fallback: HttpTransport,
     network: Arc<dyn Network>,
     limits: ClientLimits,
-    /// Drives the connections. They are shared, so a caller that blocks its own runtime must not stall them.
+    /// Drives the connections. They are shared, so a caller that blocks its own runtime must not
+    /// stall them.
     runtime: Handle,
     slots: Arc<Mutex<BTreeMap<SlotKey, Arc<Slot>>>>,
 }
@@ -103,8 +106,8 @@ impl Slot {
 }
 
 impl GrpcTransport {
-    /// Creates a transport without a cluster, which connects over `network`. The current runtime drives its
-    /// connections.
+    /// Creates a transport that connects over `network` and does not belong to a cluster yet. The
+    /// current runtime drives its connections.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -119,13 +122,13 @@ impl GrpcTransport {
         }
     }
 
-    /// Sets the cluster and the id of this node. All later requests contain them, and peers in other clusters
-    /// refuse these requests.
+    /// Sets the cluster and the id of this node. All later requests contain them, and peers in
+    /// other clusters refuse these requests.
     pub fn identify(&self, cluster: ClusterId, raft_id: RaftId) {
         self.fallback.identify(cluster, raft_id);
     }
 
-    /// Opens new connections from now on, because this node presents a new certificate.
+    /// Stops reusing the existing connections. Call this when this node presents a new certificate.
     pub fn forget_all(&self) {
         self.fallback.forget_all();
         lock(&self.slots).clear();
@@ -184,8 +187,8 @@ impl GrpcTransport {
             Err(error) => return Err(from_http2(&to.address, error)),
         };
         let probe = self.call(&mut connection, to, RpcKind::Identify, Bytes::new());
-        // A refusal with one of our codes also comes from the service.
-        // Without the service, the probe reaches the application, which may forward it and wait for an owner.
+        // A refusal with one of our codes also comes from the service. Without the service, the
+        // probe reaches the application, which may forward it and wait for an owner.
         let limit = self.limits.connect_timeout.saturating_mul(OPEN_STEPS - 1);
         let probed = timeout(limit, probe).await.ok().and_then(Result::ok);
         let is_served = probed.is_some_and(|response| {
@@ -269,8 +272,9 @@ impl Transport for GrpcTransport {
             return self.fallback.send(to, kind, body).await;
         };
 
-        // If the host has vanished, TCP would take minutes to notice. So a request that ends while the peer has been
-        // silent for a connect timeout drops the connection. Requests in flight keep it until they end.
+        // If the host has vanished, TCP would take minutes to notice. So a request that ends while
+        // the peer has been silent for a connect timeout drops the connection. Requests in flight
+        // keep it until they end.
         let _guard = DropGuard::new(slot, |slot| {
             if slot.age() >= self.limits.connect_timeout {
                 self.discard(slot);
@@ -284,7 +288,8 @@ impl Transport for GrpcTransport {
         let result = decode(to, response.map_err(failed)?);
         slot.confirm();
         if matches!(result, Err(TransportError::Refused { .. })) {
-            // A stale address may have led to another node. Retries must not keep that connection alive.
+            // A stale address may have led to another node. Retries must not keep that connection
+            // alive.
             self.discard(slot);
         }
         result

@@ -1,4 +1,5 @@
-//! [`HttpTransport`]: sends RPCs to other nodes as `POST /peer/v1/<kind>`, on links or over HTTP/1.1.
+//! [`HttpTransport`]: sends RPCs to other nodes as `POST /peer/v1/<kind>`, on links or over
+//! HTTP/1.1.
 
 use std::sync::Arc;
 
@@ -15,8 +16,8 @@ use crate::link::RPC_BODY_BYTES;
 /// The HTTP implementation of [`Transport`]. Clones share pools and identity.
 #[derive(Clone, Debug)]
 pub struct HttpTransport {
-    /// For Raft requests, heartbeats and probes. Its connections are separate, so that forwarded proposals never delay
-    /// a heartbeat.
+    /// For Raft requests, heartbeats and probes. Its connections are separate, so that forwarded
+    /// proposals never delay a heartbeat.
     consensus: HttpClient,
     /// For proposals that are forwarded to the leader, joins and identification.
     forwarded: HttpClient,
@@ -26,7 +27,8 @@ pub struct HttpTransport {
 }
 
 impl HttpTransport {
-    /// Creates a transport without a cluster. `limits` apply to each of its three connection pools.
+    /// Creates a transport that does not belong to a cluster yet. `limits` apply to each of its
+    /// three connection pools.
     #[must_use]
     pub fn new(limits: &ClientLimits) -> Self {
         Self::over(&TcpNetwork::shared(), limits)
@@ -43,8 +45,8 @@ impl HttpTransport {
         }
     }
 
-    /// Sets the cluster and the id of this node. All later requests contain them, and peers in other clusters
-    /// refuse these requests.
+    /// Sets the cluster and the id of this node. All later requests contain them, and peers in
+    /// other clusters refuse these requests.
     pub fn identify(&self, cluster: ClusterId, raft_id: RaftId) {
         self.identity.set(cluster, raft_id);
     }
@@ -56,7 +58,7 @@ impl HttpTransport {
         self.application.forget(address);
     }
 
-    /// Opens new connections from now on, because this node presents a new certificate.
+    /// Stops reusing the existing connections. Call this when this node presents a new certificate.
     pub fn forget_all(&self) {
         self.consensus.forget_all();
         self.forwarded.forget_all();
@@ -104,7 +106,8 @@ impl HttpTransport {
     }
 }
 
-/// Returns whether RPCs of this kind travel on links: all but snapshots, and those that nodes outside the cluster send.
+/// Returns whether RPCs of this kind travel on links. All kinds do, except snapshots and the RPCs
+/// that nodes outside the cluster send.
 pub(crate) const fn uses_link(kind: RpcKind) -> bool {
     use RpcKind::{Certificate, FollowSnapshot, Identify, Join, Snapshot};
     !matches!(
@@ -126,7 +129,8 @@ impl Transport for HttpTransport {
             Ok(response) => {
                 let error = refusal(to.clone(), &response);
                 if matches!(error, TransportError::Refused { .. }) {
-                    // A stale address may have led to another node. Retries must not keep that connection alive.
+                    // A stale address may have led to another node. Retries must not keep that
+                    // connection alive.
                     self.client(kind).forget(&to.address);
                 }
                 Err(error)

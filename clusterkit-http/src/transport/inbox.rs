@@ -1,7 +1,8 @@
 //! The receiving end of a custom transport, behind an [`Inbox`].
 //!
-//! The inbox passes each request to the node's own server, over an in-memory connection. So the request meets the same
-//! checks, limits and graceful shutdown as one from the port, and is handled on the node's runtime.
+//! The inbox passes each request to the node's own server, over an in-memory connection. So the
+//! request is subject to the same checks, limits and graceful shutdown as a request that arrives on
+//! the port, and is handled on the node's runtime.
 
 use std::future::{pending, ready};
 use std::io;
@@ -21,13 +22,15 @@ use crate::api::{Problem, ProblemCode};
 use crate::client::{ClientLimits, HttpClient, HttpError};
 use crate::server::{BindError, Server};
 
-/// The caller's address for the limits of the server. No TCP connection has it.
+/// The address under which the server's limits count these requests. No TCP connection has this
+/// address.
 const CALLER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The buffer of an in-memory connection, in each direction.
 const PIPE_BYTES: usize = 256 << 10;
 
-/// What is behind an [`Inbox`].
+/// The receiver behind an [`Inbox`], which sends each request to the node's server over an
+/// in-memory connection.
 #[derive(Debug)]
 struct PipedServer {
     client: HttpClient,
@@ -60,7 +63,8 @@ impl FrameReceiver for PipedServer {
             let document = serde_json::to_vec(&problem).unwrap_or_default();
             return frame::encode_response(problem.status(), &document);
         };
-        // Each kind has its own pool, so that no heartbeat waits for a connection that other requests hold.
+        // Each kind has its own pool, so that no heartbeat waits for a connection that other
+        // requests hold.
         let pool = format!("{kind}:0");
         let sent = self.client.send(&pool, rpc::request(kind, headers, body));
         let (status, reason) = match Box::pin(sent).await {

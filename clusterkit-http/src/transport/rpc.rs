@@ -1,4 +1,5 @@
-//! What all transports share: the headers, timeouts and limits of an RPC, and the classes of its errors.
+//! What all transports share: the headers, timeouts and limits of an RPC, and the classes of its
+//! errors.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -25,7 +26,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The largest snapshot that can be sent or received (1 GiB).
 pub(crate) const SNAPSHOT_MAX_BYTES: usize = 1 << 30;
 
-/// The headers that the receiver checks. Their order is part of the frame format of custom transports.
+/// The headers that the receiver checks. Their order is part of the frame format of custom
+/// transports.
 const HEADERS: [&str; 4] = [WIRE, CLUSTER, FROM, TO];
 
 /// The values of [`HEADERS`] in one request.
@@ -88,7 +90,8 @@ pub(super) const fn expect(to: &PeerAddress) -> Expect {
     }
 }
 
-/// Returns whether the caller wants to know what a name resolves to now, not when a pooled connection was opened.
+/// Returns whether the request needs a new connection, because the caller wants to know what a name
+/// resolves to now, not what it resolved to when a pooled connection was opened.
 pub(super) fn needs_new_connection(to: &PeerAddress, kind: RpcKind) -> bool {
     kind == RpcKind::Identify && to.address.parse::<SocketAddr>().is_err()
 }
@@ -98,7 +101,8 @@ pub(super) fn refusal(peer: PeerAddress, response: &HttpResponse) -> TransportEr
     let Some(problem) = response.problem() else {
         let detail = format!("status {}", response.status());
         return match response.status() {
-            // The server had too many connections and did not read the request. Any other 503 may be a proxy's.
+            // The server had too many connections and did not read the request. Any other 503 may
+            // be a proxy's.
             503 if response.refusal().is_some() => TransportError::Unreachable {
                 peer,
                 source: detail.into(),
@@ -126,7 +130,7 @@ pub(super) fn from_problem(peer: PeerAddress, problem: Problem) -> TransportErro
     }
 }
 
-/// Classifies a request without a response.
+/// Classifies the error of a request that got no response.
 pub(super) fn failure(peer: PeerAddress, error: HttpError) -> TransportError {
     match error {
         HttpError::Unreachable { source, .. } => TransportError::Unreachable { peer, source },

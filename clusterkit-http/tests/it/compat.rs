@@ -1,7 +1,7 @@
 //! Compares the documents of the Go releases byte for byte with the files in `golden/`.
 //!
-//! `BLESS=1` rewrites the files. The commit must explain each difference. The example of the specification is in this
-//! file, so that `BLESS=1` cannot change it.
+//! `BLESS=1` rewrites the files. The commit must explain each difference. The example of the
+//! specification is in this file, so that `BLESS=1` cannot change it.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;

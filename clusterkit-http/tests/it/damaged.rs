@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use crate::fake::Cluster;
 use crate::raw::talk;
 
-/// Requests with their bodies. None of them waits.
+/// Requests with their bodies. None of them makes its handler wait.
 const REQUESTS: [(&str, &str); 19] = [
     ("GET /v1/topology?epoch=3", ""),
     ("GET /v1/events?after=1&limit=2", ""),

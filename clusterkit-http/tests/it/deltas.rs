@@ -40,7 +40,8 @@ pub(crate) fn built(parts: &TopologyParts) -> Topology {
     Topology::new(parts.clone()).unwrap()
 }
 
-/// Changes one thing, so that each field is also the only difference between two topologies.
+/// Changes one field at a time, so that each field is tested as the only difference between two
+/// topologies.
 pub(crate) fn mutate(parts: &mut TopologyParts, rng: &mut Rng) {
     parts.epoch = Epoch(parts.epoch.0 + 1);
     let at = rng.usize(..parts.nodes.len());

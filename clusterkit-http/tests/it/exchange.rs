@@ -261,7 +261,8 @@ async fn a_complete_request_is_handled_although_its_sender_has_hung_up() {
     }
 }
 
-/// Other systems allow only 128 unless their operator changes that.
+/// Linux only: other systems allow a listen backlog of only 128 connections, unless their operator
+/// raises that limit.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_burst_of_connections_waits_for_the_server() {
@@ -418,7 +419,8 @@ async fn slow_requests_leave_slots_for_short_ones_and_one_address_gets_half_of_a
             let asked = echo.asked.load(Ordering::SeqCst);
             let waits =
                 answers.spawn(async move { (host, ask_from(host, address, "/wait").await) });
-            // An idle connection would be evicted by the next one.
+            // Wait until the handler has the request, because the next connection would evict a
+            // connection that is still idle.
             while echo.asked.load(Ordering::SeqCst) == asked && !waits.is_finished() {
                 tokio::task::yield_now().await;
             }
@@ -427,7 +429,7 @@ async fn slow_requests_leave_slots_for_short_ones_and_one_address_gets_half_of_a
     }
     let is_free = async {
         while !ask_from(9, address, "/").await.contains("404") {}
-        // 8 requests got no slot, and 2 had the last slots.
+        // 8 requests got no slot, and 2 got the last slots, whose lifetime is short.
         while waiting.iter().filter(|task| task.is_finished()).count() < 10 {
             tokio::task::yield_now().await;
         }

@@ -1,5 +1,5 @@
-//! An in-memory control plane, and a backend that uses it. The state and the commands are real, but there is no Raft
-//! log and no network.
+//! An in-memory control plane, and a backend that uses it. The state and the commands are real, but
+//! there is no Raft log and no network.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -572,7 +572,8 @@ impl Cluster {
     }
 }
 
-/// Places partition p on the nodes p, p+1 and so on. This is the first placement, so nothing is copied.
+/// Places partition p on the nodes p, p+1 and so on. This is the first placement, so nothing is
+/// copied.
 fn place(control: &Memory, ids: &[RaftId], copies: u32) {
     let view = control.view();
     let copies = (copies as usize).min(ids.len());

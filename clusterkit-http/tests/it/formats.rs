@@ -1,4 +1,5 @@
-//! Checks that the tables of the reference pages in `docs/` list exactly the codes, reasons and limits in the source.
+//! Checks that the tables of the reference pages in `docs/` list exactly the codes, reasons and
+//! limits in the source.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,8 @@ const OPERATION: &str = include_str!("../../../clusterkit-core/src/operation/mod
 const MAY_STOP: &str = include_str!("../../../clusterkit-core/src/model/stop_risk.rs");
 const PREVIEW: &str = include_str!("../../../clusterkit-core/src/explain/preview.rs");
 
-/// Returns the cells of each row of the table in the file `page` whose first column has the title `name`.
+/// Returns the cells of each row of the table in the file `page` whose first column has the title
+/// `name`.
 fn table(page: &str, name: &str) -> Vec<Vec<String>> {
     let page = std::fs::read_to_string(page).unwrap();
     let head = format!("| {name} |");
@@ -57,7 +59,7 @@ fn named(rows: &[Vec<String>]) -> BTreeSet<String> {
         .collect()
 }
 
-/// The maximums in docs/reference/limits.md are those of the source.
+/// The maximums in docs/reference/limits.md match the constants in the source.
 #[test]
 fn the_limits_are_those_of_the_source() {
     use clusterkit_core::config;

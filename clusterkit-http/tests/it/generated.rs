@@ -1,4 +1,5 @@
-//! The checked-in messages and descriptor set are those of `clusterkit.proto`. `BLESS=1` writes them again.
+//! Checks that the checked-in messages and descriptor set match `clusterkit.proto`. `BLESS=1`
+//! regenerates them.
 
 use std::path::Path;
 

@@ -60,7 +60,7 @@ async fn each_method_and_caller_gets_the_same_verdict_as_over_http() {
     let mut grpc = served.grpc().await;
     let http = HttpClient::default();
     grpc.metadata = peer_headers();
-    // An admitted request fails on this key, and so changes nothing.
+    // An authorised request fails because this key is too long, and so changes nothing.
     let long_key = "k".repeat(513);
     let data = format!("/v1/data/{long_key}");
     let mut methods = Vec::from_iter(

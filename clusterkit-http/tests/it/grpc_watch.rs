@@ -132,7 +132,8 @@ async fn a_client_that_does_not_read_skips_epochs() {
     let mut stuck_watch = open(&stuck, 1).await.unwrap();
     let mut reading_watch = open(&reading, 1).await.unwrap();
     let mut client = proto::Topology::default();
-    // A new name needs the whole topology, so each epoch has 256 KiB.
+    // A new name forces the server to send the whole topology, so the update for each epoch has 256
+    // KiB.
     for epoch in 2..=100 {
         parts.epoch = Epoch(epoch);
         parts.name = "n".repeat(256 << 10) + &epoch.to_string();
@@ -146,7 +147,8 @@ async fn a_client_that_does_not_read_skips_epochs() {
         apply(&mut client, update(&mut stuck_watch).await.unwrap());
         received += 1;
     }
-    // The client's flow-control window of 2 MiB takes 8. The server held at most 3, and then sent the newest.
+    // The client's flow-control window of 2 MiB holds 8 updates. The server buffered at most 3
+    // more, and then sent the newest topology.
     assert!(received <= 12, "{received}");
 }
 

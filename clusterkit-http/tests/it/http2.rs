@@ -1,4 +1,5 @@
-//! [`Http2Connection`] against scripted servers: each error says whether a request may have been sent.
+//! [`Http2Connection`] against scripted servers: each error says whether a request may have been
+//! sent.
 
 use std::assert_matches;
 

@@ -26,7 +26,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 struct Member {
     is_old: bool,
     refuses: AtomicBool,
-    /// As a proxy that knows no such upgrade.
+    /// Whether to reject link offers, like a proxy that does not know this upgrade.
     rejects_offers: AtomicBool,
     /// For each message: the port of its link, if it came on one.
     ways: Mutex<Vec<Option<u16>>>,
@@ -100,7 +100,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Sends a message, which must travel on a link. Returns its port.
+    /// Sends a message, which must travel on a link. Returns the port of that link.
     async fn open_link(&self, kind: RpcKind) -> u16 {
         self.send(kind, Bytes::from("hello")).await.unwrap();
         self.member.ways.lock().unwrap().pop().unwrap().unwrap()
@@ -206,7 +206,7 @@ async fn each_message_on_a_link_is_authorised_and_a_panic_fails_only_one() {
     assert_eq!(pair.ways().len(), 2);
 }
 
-/// Other builds send these bytes.
+/// Other builds send exactly these bytes, so the format must not change.
 #[tokio::test]
 async fn a_node_reads_the_documented_bytes_and_refuses_a_length_above_its_limit() {
     let served = Cluster::default().serve().await;

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// After this long without a frame, a node doubts its connection.
+/// After this long without a frame, a node suspects that its link is dead.
 const SILENCE: Duration = Duration::from_millis(50);
 
 /// Echoes bodies. The header `port` of a response names the connection of its request.
@@ -136,7 +136,8 @@ impl Pair {
         timeout(LIMIT, opening).await.unwrap()
     }
 
-    /// Sends the request for the upgrade by hand. Returns the connection and the head of the response.
+    /// Sends the request for the upgrade by hand. Returns the connection and the head of the
+    /// response.
     async fn upgrade(&self, headers: &str) -> (TcpStream, String) {
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
         let head = format!(
@@ -165,7 +166,8 @@ async fn whole(response: hyper::Response<Reply>) -> Bytes {
     }
 }
 
-/// Writes a frame whose payload is `GET target` for the kind 1.
+/// Writes a frame of the given `kind`. Its payload encodes `GET target`, which is a request if the
+/// kind is 1.
 async fn write_frame(stream: &mut TcpStream, kind: u8, id: u8, target: &str) {
     let length = u8::try_from(target.len()).unwrap();
     let payload = [b"\0\x03GET\0", &[length][..], target.as_bytes(), b"\0\0"].concat();
@@ -208,7 +210,7 @@ async fn a_large_response_and_a_stream_are_fetched_without_a_second_call_of_the_
     assert_eq!(pair.owner.handled.load(Ordering::SeqCst), before + 2);
     assert_eq!((port(&stream), port(&large)), (shared, shared));
     assert!(!large.headers().contains_key("x-clusterkit-parked"));
-    // Nothing reads the two yet.
+    // The link still works while neither of the two responses is being read.
     assert_eq!(pair.multiplex().await, shared);
     assert!(whole(large).await == vec![7; 1 << 20]);
     let Reply::Stream(mut stream) = stream.into_body() else {

@@ -1,4 +1,5 @@
-//! Tests the server and the client over a network that has a handshake and records the expected identities.
+//! Tests the server and the client over a network that has a handshake and records the expected
+//! identities.
 
 use std::future::pending;
 use std::io;
@@ -28,7 +29,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// TCP, with a handshake that never ends for the first caller of each listener.
 #[derive(Debug, Default)]
 struct TestNetwork {
-    /// The expectations of all connections that were opened.
+    /// The expected server identities of all connections that were opened.
     expected: Mutex<Vec<Expect>>,
 }
 

@@ -1,4 +1,5 @@
-//! Tests the peer transports together with the peer endpoint. The crate `clusterkit` runs the conformance suite on them.
+//! Tests the peer transports together with the peer endpoint. The crate `clusterkit` runs the
+//! conformance suite on them.
 
 use std::assert_matches;
 use std::io;
@@ -136,7 +137,8 @@ struct Peer {
 }
 
 impl Peer {
-    /// Returns the peer, its server, and a transport with the address for it.
+    /// Returns the peer, its server, a transport, and the address at which that transport reaches
+    /// the peer.
     async fn start(support: Support) -> (Self, RunningServer, GrpcTransport, PeerAddress) {
         let peer = Self {
             api: Cluster::default().serve().await.api,

@@ -7,11 +7,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Sends `bytes` and returns the response. Stops when the server closes the connection, or when it sends nothing more
-/// for a while.
+/// Sends `bytes` and returns the response. Stops when the server closes the connection, or when it
+/// sends nothing more for a while.
 pub(crate) async fn talk(address: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    // If the server refuses the request early, it may close the connection before all bytes are written.
+    // If the server refuses the request early, it may close the connection before all bytes are
+    // written.
     let _ = stream.write_all(bytes).await;
     let mut answer = Vec::new();
     let mut part = [0; 4096];

@@ -1,4 +1,5 @@
-//! Request bodies that a handler takes as a stream, over HTTP/1.1. Reflection in `grpc.rs` covers HTTP/2.
+//! Request bodies that a handler takes as a stream, over HTTP/1.1. Reflection in `grpc.rs` covers
+//! HTTP/2.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -224,7 +224,7 @@ async fn idle_watches_stay_open_and_closed_watches_are_removed() {
     let served = cluster.serve().await;
     let epoch = served.node.control.view_epoch();
     let target = format!("/v1/watch?after={epoch}");
-    // These streams would end after five intervals without data.
+    // Without keep-alives, these streams would time out after `silence`.
     let silence = Duration::from_millis(500);
     let client = HttpClient::default();
     let open = || client.events(&served.address, HttpRequest::get(&target), silence);

@@ -1,8 +1,8 @@
 //! [`Attempt`]: one call of the hook for an alarm that `job` has found.
 //!
-//! The attempt first claims the alarm, as a consumer of a queue does with a visibility timeout: it stores a strike and a
-//! later due time, which it extends while the hook runs. So no other owner calls the hook meanwhile, and a hook that
-//! takes its whole node down is counted all the same.
+//! The attempt first claims the alarm, as a consumer of a queue does with a visibility timeout: it
+//! stores a strike and a later due time, which it extends while the hook runs. So no other owner
+//! calls the hook meanwhile, and the strike is recorded even if the hook crashes its whole node.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -17,19 +17,22 @@ use super::throttle::Slot;
 use crate::model::{ObjectAlarm, ObjectError};
 use crate::state::Op;
 
-/// How long a claim lasts, and when it is extended. The difference outlasts a failover.
+/// How long a claim lasts, and how often it is extended. The difference between the two is longer
+/// than a failover.
 const CLAIM_LASTS: Duration = Duration::from_secs(6);
 const CLAIM_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The delay after the first failure, which doubles up to the longest one.
+/// The minimum and maximum backoff after a failed hook. The backoff doubles with each failure.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The same for a parked alarm. It is not given up, because the application may have died of something else.
+/// The minimum and maximum backoff for a parked alarm. Such an alarm is never abandoned, because
+/// the application may have crashed for another reason.
 const PARKED_MIN: Duration = Duration::from_hours(1);
 const PARKED_MAX: Duration = Duration::from_hours(24);
 
-/// A hook gives its slot up after the agent's default timeout. With a longer one, a few hanging hooks would stop all alarms.
+/// A hook gives up its slot after this time, which is the agent's default timeout. Otherwise, with
+/// a longer timeout, a few hanging hooks would stop all alarms.
 const SLOT_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Attempt {
@@ -59,14 +62,16 @@ impl Attempt {
         let slot = self.slot.take();
         let alarm = self.ring.alarm;
         let claim = || self.with_strikes(1, alarm.failures);
-        // Another owner may have claimed the alarm itself.
+        // The claim is not forwarded, because another owner may have claimed the alarm itself.
         let claiming = self
             .context
             .objects
             .apply_here(self.ring.partition, claim());
-        // A full disk takes no claim, but the hook may be what deletes the object.
+        // A full disk refuses the claim. The hook is called anyway, because it may be what deletes
+        // the object.
         if !matches!(claiming.await, Ok(()) | Err(ObjectError::DiskFull(_))) {
-            // With the slot, so that a partition that takes no writes is not tried in a tight loop.
+            // Keep the slot while sleeping, so that a partition that accepts no writes is not
+            // retried in a tight loop.
             return sleep(BACKOFF_MIN).await;
         }
         let extending = async {
@@ -95,7 +100,7 @@ impl Attempt {
                 retry_at: (end != HookEnd::Succeeded).then(|| self.after(backoff)),
             },
         };
-        // Without its result, the alarm would ring again.
+        // Retry until the result is stored, because the alarm would otherwise fire again.
         let node = self.context.objects.cluster();
         while self.write(result.clone()).await.is_err()
             && node.topology().is_primary(self.ring.partition)

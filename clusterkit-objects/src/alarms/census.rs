@@ -1,4 +1,4 @@
-//! [`Census`]: the figures of a partition, for the metrics and the status.
+//! [`Census`]: the counts of objects and alarms in a partition, for the metrics and the status.
 
 use std::time::Duration;
 
@@ -8,10 +8,11 @@ use clusterkit_replica::{DiskView, Error};
 use crate::records::{ALARM, FAILED_ALARM, PARKED_ALARM, RecordKey, SUSPECT_ALARM};
 use crate::state::count;
 
-/// An alarm is late if its first attempt has waited for so long. A failover takes less.
+/// An alarm is late if its first attempt is overdue by this long. A failover takes less time.
 const LATE_AFTER: Duration = Duration::from_secs(10);
 
-/// No more alarms of one index are counted, because writes wait for the scan.
+/// The maximum number of alarms that are counted in one index. The scan is limited because it
+/// blocks writes.
 const COUNTED_MAX: usize = 1_000;
 
 /// The numbers of objects, and of the alarms that need attention.

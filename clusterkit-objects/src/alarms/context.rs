@@ -12,10 +12,11 @@ use super::throttle::Throttle;
 use crate::model::{ObjectAlarm, ObjectId};
 use crate::objects::Objects;
 
-/// The application, as far as alarms concern it.
+/// The interface through which alarms are delivered to the application.
 #[async_trait]
 pub trait AlarmHook: Send + Sync + 'static {
-    /// Waits until the application can take the alarms of this ownership. Returns how many hooks it runs at once.
+    /// Waits until the application is ready for the alarms of `partition` under the ownership
+    /// `token`. Returns how many hooks the application runs concurrently.
     async fn ready(&self, partition: PartitionId, token: Epoch) -> u32;
 
     /// Calls the hook.
@@ -38,9 +39,9 @@ pub struct DueAlarm {
 /// How a call of the hook has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HookEnd {
-    /// The alarm is over.
+    /// The hook has succeeded, so the alarm is complete.
     Succeeded,
-    /// The hook has failed or timed out, and the application goes on.
+    /// The hook has failed or timed out, but the application is still running.
     Failed,
     /// The application has died or stopped responding during the hook.
     Crashed,

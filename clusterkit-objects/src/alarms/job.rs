@@ -1,4 +1,5 @@
-//! [`Job`]: finds the due alarms of one partition, and begins an `attempt` for each. It also takes the partition's census.
+//! [`Job`]: finds the due alarms of one partition, and begins an `attempt` for each. It also takes
+//! the partition's census.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -28,13 +29,14 @@ use crate::state::{self, ObjectState, Op};
 /// How long a handover waits for running hooks, if they can finish without the ownership.
 const HANDOVER_GRACE: Duration = Duration::from_millis(500);
 
-/// Bounds the memory of a node whose hooks hang, or whose results cannot be written.
+/// The maximum number of attempts in progress. It bounds the memory of a node whose hooks hang, or
+/// whose results cannot be written.
 const RINGING_MAX: usize = 4_096;
 
 /// How often a partition is counted while it changes or has due alarms.
 const CENSUS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The longest sleep, after which the job notices that the wall clock was set forward.
+/// The maximum duration of one sleep, so that the job notices when the wall clock is set forward.
 const SLEEP_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Job {
@@ -43,7 +45,7 @@ pub(super) struct Job {
     pub(super) attempts: UnboundedSender<Attempt>,
 }
 
-/// The earliest alarm of an index that is not ringing.
+/// The earliest alarm in an index that has no attempt in progress.
 struct Head {
     index: u8,
     due: UnixMillis,
@@ -81,7 +83,8 @@ impl Job {
         }
     }
 
-    /// Returns whether a hook can store its result after the handover: this node stays a member.
+    /// Returns whether a hook can still store its result after the handover, which is the case if
+    /// this node stays a member.
     fn can_finish_later(&self) -> bool {
         let view = self.node().log_view();
         view.topology
@@ -95,7 +98,8 @@ impl Job {
 
     /// Reads the indexes, and waits until it has begun an attempt or must read them again.
     async fn step(&self, census_at: &mut Instant) -> Result<(), ObjectError> {
-        // Before the read, which then sees the result of every alarm that is not in this set.
+        // Copy this set before reading the indexes, so that the read sees the result of every
+        // attempt that is no longer in the set.
         let ringing = self.context.activity.borrow().ringing.clone();
         let partition = self.owned.partition();
         let now = self.node().wall();
@@ -118,7 +122,8 @@ impl Job {
                 *census_at = Instant::ZERO;
             }
         }
-        // No change can bring a more urgent alarm than this one, and it would lose its place in the queue for a slot.
+        // If a first attempt is due, ignore changes. No change can bring a more urgent alarm, and
+        // starting over would lose this alarm's place in the queue for a slot.
         let has_first_attempt = due.iter().any(|head| head.index == ALARM);
         let alarms_changed = self.context.objects.primary.alarms_changed(partition);
         tokio::select! {
@@ -148,7 +153,7 @@ impl Job {
                 .collect::<Vec<_>>(),
         )
         .await;
-        // The hook that has freed the slot may have brought the application down.
+        // Wait for the application again, because the hook that freed the slot may have crashed it.
         hook.ready(self.owned.partition(), self.owned.epoch()).await;
         (&due[winner], slot)
     }

@@ -1,7 +1,8 @@
 //! [`AlarmClock`]: delivers the alarms of the partitions that this node owns.
 //!
-//! A `job` for each partition finds the due alarms in the indexes of `records`, so pending alarms cost neither memory nor
-//! CPU. Each `attempt` runs outside that job, and can outlast a handover. `context` has what the two share.
+//! A `job` for each partition finds the due alarms in the indexes of `records`, so pending alarms
+//! cost neither memory nor CPU. Each `attempt` runs outside that job, and can outlast a handover.
+//! `context` has the state that jobs and attempts share.
 
 mod attempt;
 mod census;
@@ -34,12 +35,13 @@ impl fmt::Debug for AlarmClock {
 }
 
 impl AlarmClock {
-    /// Returns a delivery to `hook`, which begins with [`Self::run`].
+    /// Creates an alarm clock that delivers alarms to `hook`. Delivery begins with [`Self::run`].
     pub fn new(objects: Objects, hook: impl AlarmHook) -> Self {
         Self(Arc::new(Context::new(objects, hook)))
     }
 
-    /// Calls the hook for each due alarm, again and again until it succeeds. Returns when the node has stopped.
+    /// Calls the hook for each due alarm, again and again until it succeeds. Returns when the node
+    /// has stopped.
     pub async fn run(&self) {
         // Each attempt in the channel has a slot of the throttle.
         let (sender, mut receiver) = mpsc::unbounded_channel();
@@ -60,7 +62,7 @@ impl AlarmClock {
         );
     }
 
-    /// Begins no further hook, and waits for those that run.
+    /// Stops starting new hooks, and waits for the running hooks to finish.
     pub async fn finish(&self) {
         self.0
             .activity

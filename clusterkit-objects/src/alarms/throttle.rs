@@ -1,4 +1,5 @@
-//! [`Throttle`]: limits the hooks that a node calls at once, so that a backlog leaves the application room for requests.
+//! [`Throttle`]: limits the hooks that a node calls at once, so that a backlog leaves the
+//! application room for requests.
 
 use std::sync::Arc;
 
@@ -9,15 +10,17 @@ use crate::records::{ALARM, FAILED_ALARM};
 /// The highest limit for the hooks that run at once.
 pub const HOOKS_MAX: u32 = 1 << 10;
 
-/// The limit changes with the application's process, so a hook takes its share of a fixed number of permits. With so
-/// many, rounding the share down admits no further hook.
+/// The fixed number of permits in each semaphore. The concurrency limit changes with the
+/// application's process, so each hook takes `PERMITS / limit` permits. The number is so large that
+/// rounding this share down never admits an extra hook.
 const PERMITS: u32 = HOOKS_MAX * HOOKS_MAX;
 
 pub(super) struct Throttle {
     all: Arc<Semaphore>,
     /// Retries get half of the slots, so that they cannot starve first attempts.
     retries: Arc<Semaphore>,
-    /// Suspects run one at a time, so that the next strike hits only the culprit.
+    /// Alarms that are suspected of crashing the application run one at a time, so that the next
+    /// strike is recorded only for the alarm that is at fault.
     suspects: Arc<Semaphore>,
 }
 

@@ -1,16 +1,19 @@
-//! Keeps the number of objects in a partition, so that no new owner has to read them all for a metric.
+//! Keeps the number of objects in a partition, so that no new owner has to read them all for a
+//! metric.
 //!
-//! Older builds have not counted, and a restore into more partitions drops the number. The owner then counts in pages.
+//! Older builds did not keep this number, and a restore into more partitions drops it. The owner
+//! then counts the objects page by page.
 
 use clusterkit_replica::{DiskView, Error, Transaction};
 
 use crate::model::ObjectId;
 use crate::records::{COUNT, Count, OBJECT, RecordKey, decode, encode, object_key};
 
-/// One operation reads about so many bytes, because writes wait for it.
+/// The approximate number of bytes that one counting operation reads. It is limited because the
+/// operation blocks writes.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Returns the number of objects that are counted, and whether these are all.
+/// Returns the number of objects that have been counted, and whether the count is complete.
 pub(crate) fn read(data: &DiskView) -> Result<(u64, bool), Error> {
     Ok(match data.get(COUNT)?.map(decode::<Count>) {
         Some(count) => (count.objects, count.next.is_none()),

@@ -1,19 +1,22 @@
 //! Delta encoding by block matching, for `receipts`.
 //!
-//! Every build must compute the same pieces, or replicas would differ. No compression library promises that.
+//! Every build must compute the same pieces, or replicas would differ. No compression library
+//! promises that.
 
 use bytes::Bytes;
 
 use crate::records::Piece;
 
-/// The shortest match. A shorter one would cost about as much as its bytes.
+/// The minimum length of a match. Encoding a shorter match would take about as much space as its
+/// literal bytes.
 const BLOCK: usize = 32;
 
-/// Returns the pieces from which [`apply`] makes `value`.
+/// Returns the pieces from which [`apply`] rebuilds `value`.
 pub(super) fn between(base: &[u8], value: &[u8]) -> Vec<Piece> {
     let blocks = base.as_chunks::<BLOCK>().0;
     let mut starts = vec![0; 2 * blocks.len() + 1];
-    // Of equal blocks, the first allows the longest match.
+    // Iterate in reverse, so that the first of several equal blocks wins. It allows the longest
+    // match.
     for (index, block) in blocks.iter().enumerate().rev() {
         let slot = hash(block) % starts.len();
         starts[slot] = index * BLOCK;

@@ -1,7 +1,8 @@
 //! [`ObjectState`]: the state machine of a partition, and its reads. `records` has the layout.
 //!
-//! `write_once` cannot deduplicate these writes: a repeated handler computes its value anew, and must first read what its
-//! first run has read. So a change with a request id leaves a receipt in its transaction, which a timer deletes.
+//! `write_once` cannot deduplicate these writes: a repeated handler computes its value anew, and
+//! must first read the same data as its first run. So a change with a request id stores a receipt
+//! in the same transaction, and a timer later deletes the receipt.
 
 pub(crate) mod count;
 mod delta;
@@ -27,14 +28,16 @@ use crate::records::{
     receipt_key,
 };
 
-/// How long a request id is remembered: as long as by `write_once`.
+/// How long a request id is remembered. `write_once` remembers its ids for the same time.
 const ID_WINDOW: Duration = Duration::from_secs(300);
 
-/// One operation deletes the receipts of this period, but at most so many, because writes wait for it.
+/// One operation deletes the receipts of a period of this length, but at most `FORGET_MAX`
+/// receipts, because the operation blocks writes.
 const FORGET_PERIOD: Duration = Duration::from_secs(10);
 const FORGET_MAX: usize = 256;
 
-/// A page ends when it has read so many bytes of values, because writes wait for it.
+/// A page of a listing ends after this many bytes of values were read, because the scan blocks
+/// writes.
 const PAGE_MAX_BYTES: usize = 8 << 20;
 
 pub(crate) struct ObjectState;
@@ -55,12 +58,13 @@ pub(crate) enum Op {
     },
     /// A change whose receipt has deltas.
     PackedChange(ObjectChange),
-    /// Keeps the response to the request whose id is the name in `request`.
+    /// Stores the response to a request, whose request id is the name part of `request`.
     Respond {
         request: ObjectId,
         response: Bytes,
     },
-    /// Sets the strikes and the next attempt of an alarm, unless it has been replaced or attempted again since.
+    /// Sets the strikes and the next attempt of an alarm, unless it has been replaced or attempted
+    /// again since.
     Reschedule {
         object: ObjectId,
         alarm: ObjectAlarm,
@@ -98,7 +102,8 @@ impl DiskState for ObjectState {
             }),
             Op::Reschedule { object, alarm } => {
                 update_alarm(data, &object, alarm.set_by, |stored| {
-                    // Only an operator's retry has no strike.
+                    // Zero strikes do not make the operation outdated, because only an operator's
+                    // retry has no strike.
                     let is_outdated = alarm.failures < stored.failures
                         || (1..stored.strikes).contains(&alarm.strikes);
                     Some(if is_outdated { stored } else { alarm })
@@ -134,7 +139,8 @@ impl DiskState for ObjectState {
         }))
     }
 
-    /// A full disk takes only operations that add no record. A receipt would be a copy of the deleted value.
+    /// A full disk accepts only operations that add no record. A delete with a request id is
+    /// excluded, because its receipt would be a copy of the deleted value.
     fn is_delete(op: &Op) -> bool {
         match op {
             Op::Change(change) => change.value.is_none() && change.request_id.is_none(),
@@ -163,7 +169,8 @@ fn apply_change(
     let request_id = change.request_id.as_deref();
     if let Some(receipt) = request_id.and_then(|id| data.get(receipt_key(object, id))) {
         let Receipt { found, version, .. } = decode(receipt);
-        // A concurrent attempt that has read another version would give its client another response.
+        // A concurrent attempt that has read another version would give its client another
+        // response.
         return allows(&change, found.as_ref()).then_some(ObjectWritten {
             version,
             is_replay: true,

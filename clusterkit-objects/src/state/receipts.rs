@@ -1,6 +1,8 @@
-//! Receipts: what each request with an id has found and written, for as long as it may be repeated.
+//! Receipts record what each request with an id has read and written. They are kept for as long as
+//! the request may be repeated.
 //!
-//! Most changes touch a small part of a value, so the receipts of an object keep deltas from a few shared bases.
+//! Most changes touch a small part of a value, so the receipts of an object keep deltas from a few
+//! shared bases.
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -13,13 +15,15 @@ use crate::records::{
     decode, encode, receipt_key, receipt_time_key,
 };
 
-/// A smaller value is not worth the records of a base.
+/// A value up to this size is stored whole, because it is not worth the extra records of a base.
 const WHOLE_MAX_BYTES: usize = 1 << 10;
 
-/// Deltas grow as the value drifts. A base is replaced once they have cost half its size, but at least so much.
+/// Deltas grow as the value drifts from its base. A base is replaced once its deltas add up to more
+/// than half the value's size, and to more than this many bytes.
 const DELTAS_MIN_BYTES: usize = 64 << 10;
 
-/// Beyond this, an object loses its oldest bases. Their requests are still not applied again.
+/// Beyond this total size, an object loses its oldest bases. The requests whose receipts refer to
+/// them are still deduplicated.
 const BASES_MAX_BYTES: usize = 4 << 20;
 
 /// Writes the receipt of one request.
@@ -68,7 +72,8 @@ impl Recorder<'_> {
         );
     }
 
-    /// The `role` tells the two bases apart that one operation can add.
+    /// Packs `value` for a receipt. One operation can add two bases, and `role` distinguishes their
+    /// ids.
     fn pack(&self, data: &mut Transaction<'_>, value: Bytes, role: char) -> Packed {
         if value.len() <= WHOLE_MAX_BYTES {
             return Packed::Whole(value);
@@ -113,7 +118,8 @@ fn load_bases(data: &Transaction<'_>, object: &ObjectId) -> Vec<Base> {
     data.get(bases_key(object)).map(decode).unwrap_or_default()
 }
 
-/// Deletes up to `limit` receipts from `before`, and the bases that no later one uses.
+/// Deletes up to `limit` receipts that are older than `before`, and the bases that no later receipt
+/// uses.
 pub(super) fn forget(data: &mut Transaction<'_>, before: UnixMillis, limit: usize) {
     let keys = data.scan([RECEIPT_TIME]).map(|(key, _)| key).take(limit);
     for key in Vec::from_iter(keys.take_while(|key| RecordKey::of_stored(key).time < before)) {
@@ -121,7 +127,8 @@ pub(super) fn forget(data: &mut Transaction<'_>, before: UnixMillis, limit: usiz
             object, request_id, ..
         } = RecordKey::of_stored(&key);
         data.delete(receipt_key(&object, request_id));
-        // A full disk takes no write, so the list keeps the ids of deleted bases until all are gone.
+        // A full disk accepts only deletes, so the list is not rewritten: it keeps the ids of
+        // deleted bases until all bases are gone.
         let bases = load_bases(data, &object);
         let unused = bases
             .iter()
@@ -170,8 +177,9 @@ pub(crate) fn written(
     }
 }
 
-/// Returns the object and the request id of the receipt with a response. The responses of a key share their bases, and no
-/// client's id has a control character.
+/// Returns the object and the request id under which the receipt for the response to `request` is
+/// stored. All responses of a key use the same object, so that they share their bases. No client's
+/// id can collide with these ids, because they contain a control character.
 pub(crate) fn of_response(request: &ObjectId) -> (ObjectId, String) {
     let shared = ObjectId {
         key: request.key.clone(),

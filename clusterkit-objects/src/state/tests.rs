@@ -32,7 +32,8 @@ impl Partition {
         }
     }
 
-    /// Also checks that an operation which a full disk would take writes no record but the count.
+    /// Applies `op`. If a full disk would accept the operation, also checks that it writes no
+    /// record other than the count.
     fn apply(&mut self, op: Op) -> Option<ObjectWritten> {
         self.seq += 1;
         let is_delete = ObjectState::is_delete(&op);

@@ -10,11 +10,12 @@ use serde::de::DeserializeOwned;
 /// The version byte in front of every frame.
 const FRAME: u8 = 1;
 
-/// The largest size that a decoded frame may have, in bytes (1 GiB). Without this limit, a damaged length
-/// could make the process allocate too much memory.
+/// The largest size that a decoded frame may have, in bytes (1 GiB). Without this limit, a damaged
+/// length could make the process allocate too much memory.
 const DECODE_MAX_BYTES: usize = 1 << 30;
 
-/// The limit for input that is itself about that large (4 GiB): snapshots stored by older releases can be.
+/// The decoding limit (4 GiB) for input whose own size approaches the normal limit. Snapshots
+/// stored by older releases can be that large.
 const DECODE_LARGE_MAX_BYTES: usize = DECODE_MAX_BYTES.saturating_mul(4);
 
 /// Encodes `value` as a frame.
@@ -32,7 +33,8 @@ pub(crate) fn encode_frame<T: Serialize>(
     Ok(bytes)
 }
 
-/// Decodes a frame that [`encode_frame`] wrote. Has the same guarantees as [`clusterkit_base::codec::decode`].
+/// Decodes a frame that [`encode_frame`] wrote. Has the same guarantees as
+/// [`clusterkit_base::codec::decode`].
 pub(crate) fn decode_frame<T: DeserializeOwned>(
     what: &'static str,
     bytes: &[u8],

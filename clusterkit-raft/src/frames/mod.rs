@@ -1,8 +1,10 @@
-//! The binary format of the Raft log, snapshots and Raft RPCs: frozen structs of this crate ([`v1`]).
+//! The binary format of the Raft log, snapshots and Raft RPCs: frozen structs of this crate
+//! ([`v1`]).
 //!
-//! [`Framed`] converts openraft's types to these structs and back. openraft's types are never encoded
-//! directly, so an openraft upgrade cannot change the format. Values that can get new fields are encoded
-//! as records, and a frame contains their bytes. `codec.rs` encodes the frames, and `clusterkit-base` the records.
+//! [`Framed`] converts openraft's types to these structs and back. openraft's types are never
+//! encoded directly, so an openraft upgrade cannot change the format. Values that can get new
+//! fields are encoded as records, and a frame contains their bytes. `codec.rs` encodes the frames,
+//! and `clusterkit-base` the records.
 
 pub(crate) mod codec;
 mod v1;

@@ -41,7 +41,7 @@ fn vote(committed: bool) -> Vote {
     }
 }
 
-/// Returns a membership between the two steps of a change of voters.
+/// Returns a membership in joint consensus, between the two steps of a change of voters.
 fn members() -> Membership {
     let nodes = [1, 7, 700].map(|id| (id, BasicNode::new(format!("10.0.0.1:{id}"))));
     let voters = vec![BTreeSet::from([1, 7]), BTreeSet::from([7, 700])];

@@ -1,5 +1,5 @@
-//! Version 1 of the frames. Do not change these types: a new format needs a new module `v2`, and this
-//! version must remain readable.
+//! Version 1 of the frames. Do not change these types: a new format needs a new module `v2`, and
+//! this version must remain readable.
 //!
 //! bincode writes the fields in this order and without their names, so even their order must not
 //! change. The names are independent of openraft.
@@ -98,7 +98,7 @@ pub(crate) struct AppendV1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendAnswerV1 {
     Done,
-    /// The receiver has stored the entries only up to this one.
+    /// The receiver has stored the entries only up to the given log id.
     Partly(Option<LogIdV1>),
     /// The receiver does not have the entry `previous`.
     Conflict,
@@ -144,7 +144,8 @@ pub(crate) struct TransferV1 {
     pub(crate) last: Option<LogIdV1>,
 }
 
-/// The response to `transfer-leader`. Errors contain the value of the leader, then the value of the receiver.
+/// The response to `transfer-leader`. Each error contains the leader's vote or log id, followed by
+/// the receiver's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TransferAnswerV1 {
     Done,

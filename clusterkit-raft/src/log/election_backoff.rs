@@ -1,9 +1,10 @@
 //! Election backoff for slow disks.
 //!
-//! An election needs three fsyncs in a row: the vote of the candidate, that of a voter, and that of the new leader. If
-//! they outlast the election timeout, each election interrupts the one before. openraft's timeouts are fixed, but its
-//! elections begin with a pre-vote. So a member neither requests nor grants a pre-vote while it saves a vote, and for a
-//! multiple of that time afterwards. `log/store.rs` reports the saves.
+//! An election needs three fsyncs in a row: the candidate saves its vote, then a voter does, and
+//! then the new leader does. If they outlast the election timeout, each election interrupts the one
+//! before. openraft's timeouts are fixed, but its elections begin with a pre-vote. So a member
+//! neither requests nor grants a pre-vote while it saves a vote, and for a multiple of the save's
+//! duration afterwards. `log/store.rs` reports the saves.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,7 +12,8 @@ use std::time::Duration;
 use clusterkit_base::clock;
 use tokio::time::Instant;
 
-/// The longest save that the backoff follows. A longer one was a stall, and says nothing about the next save.
+/// The cap on the save duration from which the backoff is computed. A longer save was a stall, and
+/// says nothing about the next save.
 const SAVE_MAX: Duration = Duration::from_secs(2);
 
 /// Decides when this member takes part in pre-votes.
@@ -30,14 +32,16 @@ enum State {
 }
 
 impl ElectionBackoff {
-    /// Waits for `save`, which saves a vote, and backs off by its duration. `is_elected`: the vote is that of a leader.
+    /// Waits for `save`, which saves a vote, and backs off in proportion to its duration.
+    /// `is_elected` says whether the vote is for an elected leader.
     pub(crate) async fn saving<T>(&self, is_elected: bool, save: impl Future<Output = T>) -> T {
         *self.lock() = State::Saving;
         let begun = clock::now();
         let saved = save.await;
         let now = clock::now();
         let took = now.saturating_duration_since(begun).min(SAVE_MAX);
-        // Up to two saves of other members follow before the first heartbeat. One more is the margin.
+        // Other members save up to two more votes before the first heartbeat. The duration of one
+        // further save is added as a margin.
         let grants_at = now + took * if is_elected { 1 } else { 3 };
         // The jitter separates the candidates of a split vote.
         let campaigns_at = grants_at + took * fastrand::u32(..100) / 100;

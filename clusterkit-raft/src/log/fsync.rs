@@ -1,6 +1,7 @@
-//! Monitors the writes of the Raft store: measures them, warns of a slow disk and detects a stalled one.
+//! Monitors the writes of the Raft store: measures them, warns of a slow disk and detects a stalled
+//! one.
 //!
-//! `writer.rs` reports each write. `election_backoff.rs` backs elections off for a slow disk.
+//! `writer.rs` reports each write. `election_backoff.rs` delays elections when the disk is slow.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -21,8 +22,8 @@ const VERY_SLOW: Duration = Duration::from_secs(1);
 /// Shortest time between two warnings.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// A write that makes no progress for [`STALL_TICKS`] ticks is stalled. Counting ticks keeps a pause of the whole
-/// process from looking like a stall.
+/// A write that makes no progress for [`STALL_TICKS`] ticks is stalled. Counting ticks keeps a
+/// pause of the whole process from looking like a stall.
 const TICK: Duration = Duration::from_millis(250);
 const STALL_TICKS: u32 = 9;
 
@@ -78,7 +79,7 @@ impl FsyncMonitor {
         self.is_writing.load(Ordering::Relaxed)
     }
 
-    /// Waits until a write is in progress, or has begun.
+    /// Waits until a write is in progress, or until one has begun since this call.
     pub(crate) async fn writing(&self) {
         let begun = self.begun.notified();
         if !self.is_writing() {

@@ -1,8 +1,9 @@
 //! openraft's state machine: applies entries, builds snapshots and installs them.
 //!
 //! The state is in memory. At start it is rebuilt from the last snapshot and the Raft log on disk.
-//! [`ClusterState::apply`] alone decides the effect of a command. If this node cannot read a command, or
-//! panics while it applies one, it stops: otherwise its state would differ from the state of other nodes.
+//! [`ClusterState::apply`] alone decides the effect of a command. If this node cannot read a
+//! command, or panics while it applies one, it stops: otherwise its state would differ from the
+//! state of other nodes.
 
 use std::fmt;
 use std::io;
@@ -29,15 +30,17 @@ use crate::types::{
     CommandBytes, LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// Most bytes of the log that are replayed at once.
+/// The maximum number of bytes of the log that are replayed at once.
 const REPLAY_BYTES: usize = 16 << 20;
 
-/// No snapshot is taken above this much custom data, which only releases without the quota accept: a snapshot above
-/// 1 GiB cannot be sent to other nodes, and one above 3 GiB cannot be stored. The log then grows until data is deleted.
+/// No snapshot is taken if there is more custom data than this, which only releases without the
+/// quota accept. A snapshot above 1 GiB cannot be sent to other nodes, and a snapshot above 3 GiB
+/// cannot be stored. The log then grows until data is deleted.
 const SNAPSHOT_DATA_MAX_BYTES: usize = 960 << 20;
 
-/// From this many partitions on, entries are applied on another thread. One that marks a node down changes most of
-/// them, and the threads of the runtime must stay free for heartbeats. Below, the switch would cost more than it saves.
+/// From this many partitions on, entries are applied on another thread. An entry that marks a node
+/// down changes most partitions, and the threads of the runtime must stay free for heartbeats. With
+/// fewer partitions, the thread switch would cost more than it saves.
 const MANY_PARTITIONS: usize = 4_096;
 
 /// The state machine; the builder of snapshots shares it.
@@ -52,8 +55,8 @@ struct Shared {
     view: Arc<ViewCell>,
     execution: Execution,
     applied: Mutex<AppliedState>,
-    /// The last entry in the stored snapshot. The lock is held while a snapshot is stored, so that a slow
-    /// build cannot replace a newer snapshot that was installed in the meantime.
+    /// The last entry in the stored snapshot. The lock is held while a snapshot is stored, so that
+    /// a slow build cannot replace a newer snapshot that was installed in the meantime.
     stored: Arc<tokio::sync::Mutex<Option<LogId>>>,
 }
 
@@ -71,8 +74,8 @@ pub(crate) fn load_state(storage: &dyn Storage) -> Result<Arc<ClusterState>, Sto
     Ok(load(storage)?.state)
 }
 
-/// Returns the state after the last entry of the Raft log in `storage`, committed or not, with the id of this entry. No
-/// control plane may have the storage open.
+/// Returns the state after the last entry of the Raft log in `storage`, committed or not, with the
+/// id of this entry. No control plane may have the storage open.
 pub(crate) fn replay(storage: &dyn Storage) -> Result<(ClusterState, Option<LogId>), StorageError> {
     let mut applied = load(storage)?;
     let last = storage.log_bounds()?.map_or(0, |(_, last)| last);
@@ -264,7 +267,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             applied.last = Some(log_id);
             replies.extend(responder.map(|responder| (responder, Reply(reply))));
         }
-        // Publish the state before responding, so that proposers read their own writes from the view.
+        // Publish the state before responding, so that proposers read their own writes from the
+        // view.
         self.set(applied).await?;
         for (responder, reply) in replies {
             responder.send(reply);

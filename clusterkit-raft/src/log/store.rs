@@ -1,8 +1,8 @@
 //! openraft's log store, on a [`Storage`].
 //!
-//! The last entries of the log are cached in decoded form. So entries can be read before they are durable,
-//! and replication rarely reads the disk. All writes go through one [`Writer`], which keeps their order.
-//! The applied state is in `state_machine.rs`.
+//! The last entries of the log are cached in decoded form. So entries can be read before they are
+//! durable, and replication rarely reads the disk. All writes go through one [`Writer`], which
+//! keeps their order. The applied state is in `state_machine.rs`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,13 +27,16 @@ pub(crate) const VOTE_KEY: &str = "vote";
 pub(crate) const COMMITTED_KEY: &str = "committed";
 pub(crate) const PURGED_KEY: &str = "purged";
 
-/// Most entries in the cache. Entries that are not durable yet stay in the cache even above this limit.
+/// The maximum number of entries in the cache. Entries that are not durable yet stay in the cache
+/// even above this limit.
 const CACHE_MAX_ENTRIES: usize = 4_096;
 
-/// Most bytes of entries in the cache, with the same exception.
+/// The maximum total size of the entries in the cache, in bytes. Entries that are not durable yet
+/// may exceed this limit too.
 const CACHE_MAX_BYTES: usize = 16 << 20;
 
-/// Most bytes that one read for replication returns, unless a single entry is larger.
+/// The maximum number of bytes that one read for replication returns, unless a single entry is
+/// larger.
 const READ_MAX_BYTES: usize = 2 << 20;
 
 /// The log; clones share it.
@@ -60,7 +63,8 @@ struct Log {
     last: Option<LogId>,
     cache: BTreeMap<u64, Cached>,
     cached_bytes: usize,
-    /// The bytes of every entry of the log, as if all entries since the start had been written to one file.
+    /// The byte range of every entry of the log, as if all entries since the start had been written
+    /// to one file.
     offsets: BTreeMap<u64, Range<u64>>,
     /// Entries before this index are durable.
     durable_until: u64,
@@ -143,7 +147,8 @@ impl LogStore {
         (log.vote, log.committed.max(log.purged))
     }
 
-    /// Returns whether `vote` is the durable vote, and the log is known to be durable up to `entry`.
+    /// Returns whether `vote` is the durable vote, and the log is known to be durable up to
+    /// `entry`.
     pub(crate) fn is_durable(&self, vote: Vote, entry: Option<LogId>) -> bool {
         let log = self.lock();
         let has = |id: LogId| {
@@ -165,7 +170,8 @@ impl LogStore {
         usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
-    /// Returns the last entry to purge, so that at most `entries` and `bytes` remain of the log up to `index`.
+    /// Returns the last entry to purge, so that the part of the log up to `index` keeps at most
+    /// `entries` entries and `bytes` bytes.
     pub(crate) fn purge_point(&self, index: u64, entries: u64, bytes: usize) -> Option<u64> {
         let mut kept = 0;
         let log = self.lock();
@@ -203,8 +209,8 @@ impl LogStore {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the entries `from..=last`, as many as `max_bytes` allow and at least one. Returns `None` if the log
-    /// does not contain the entry `from`.
+    /// Reads the entries `from..=last`, as many as `max_bytes` allow and at least one. Returns
+    /// `None` if the log does not contain the entry `from`.
     pub(crate) fn read_run(
         &self,
         from: u64,
@@ -218,7 +224,8 @@ impl LogStore {
         Ok(found.then_some(entries))
     }
 
-    /// Reads the entries `from..until` that are in the log. Reads the storage for entries that are not cached.
+    /// Reads the entries `from..until` that are in the log. Reads the storage for entries that are
+    /// not cached.
     fn read(&self, from: u64, until: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let (mut tail, disk_from, disk_until, until) = {
             let log = self.lock();
@@ -263,7 +270,8 @@ impl LogStore {
         if complete || max_bytes == usize::MAX {
             entries.append(&mut tail);
         }
-        // A purge may have removed the first entries in the meantime, but never entries in the middle.
+        // A purge may have removed the first entries in the meantime, but never entries in the
+        // middle.
         let contiguous = entries
             .windows(2)
             .all(|pair| pair[0].log_id().index() + 1 == pair[1].log_id().index());
@@ -375,7 +383,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // Not urgent: if a crash loses this value, the node only starts to apply the log a little later.
+        // Not urgent: if a crash loses this value, the node only starts to apply the log a little
+        // later.
         self.lock().committed = committed;
         if let Some(committed) = committed {
             self.shared.writer.defer(set(COMMITTED_KEY, &committed)?);
@@ -440,8 +449,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             set(PURGED_KEY, &log_id)?,
             WriteOp::PurgeThrough(log_id.index()),
         ];
-        // Raft sends no heartbeats while it waits here. A crash that loses the purge only leaves more of the log, and
-        // a failure is reported by the next write.
+        // Raft sends no heartbeats while it waits here. A crash that loses the purge only leaves
+        // more of the log, and a failure is reported by the next write.
         self.shared.writer.submit(ops, |_| {}).await?;
         let mut log = self.lock();
         log.forget(|index| index > log_id.index());
@@ -457,7 +466,7 @@ fn set<T: Framed>(key: &'static str, value: &T) -> io::Result<WriteOp> {
     Ok(WriteOp::SetMeta { key, value })
 }
 
-/// Reads the value `key` of the log.
+/// Reads the metadata value that is stored under `key`.
 pub(crate) fn load<T: Framed>(
     storage: &dyn Storage,
     key: &'static str,

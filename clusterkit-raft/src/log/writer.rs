@@ -1,10 +1,10 @@
-//! Group commit: the writer collects queued operations and writes them to the storage as one durable batch. It
-//! runs on its own thread or, in a simulation, in a task.
+//! Group commit: the writer collects queued operations and writes them to the storage as one
+//! durable batch. It runs on its own thread or, in a simulation, in a task.
 //!
-//! So one fsync completes many appends. Operations are written in the order of their submission, and are
-//! reported as done only after their batch is durable. After a failed write the writer writes nothing more:
-//! the outcome of that batch is unknown, and further writes could damage the log. The log store and the
-//! state machine submit the operations.
+//! So one fsync completes many appends. Operations are written in the order of their submission,
+//! and are reported as done only after their batch is durable. After a failed write the writer
+//! writes nothing more: the outcome of that batch is unknown, and further writes could damage the
+//! log. The log store and the state machine submit the operations.
 
 use std::fmt;
 use std::io;
@@ -18,10 +18,11 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::log::fsync::FsyncMonitor;
 
-/// Most submissions in the queue. If it is full, [`Writer::submit`] waits.
+/// The maximum number of submissions in the queue. If the queue is full, [`Writer::submit`] waits.
 const QUEUE_MAX: usize = 4_096;
 
-/// Size at which a batch is full. Larger batches would hardly save fsyncs, but would delay the first completion.
+/// Size at which a batch is full. Larger batches would hardly save fsyncs, but would delay the
+/// first completion.
 const BATCH_MAX_BYTES: usize = 4 << 20;
 
 type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -31,7 +32,7 @@ struct Job {
     done: Done,
 }
 
-/// The submitting end; clones share one writer.
+/// The handle through which operations are submitted. Clones share one writer.
 #[derive(Clone)]
 pub(crate) struct Writer {
     shared: Arc<Shared>,
@@ -71,7 +72,8 @@ impl Writer {
         &self.shared.monitor
     }
 
-    /// Submits `ops` without waiting for the write. Calls `done` when they are durable or have failed.
+    /// Submits `ops` without waiting for the write. Calls `done` when they are durable or have
+    /// failed.
     pub(crate) async fn submit(
         &self,
         ops: Vec<WriteOp>,
@@ -82,8 +84,8 @@ impl Writer {
         sender.send(job).await.map_err(|_| closed())
     }
 
-    /// Keeps `op` for the next submission, or until the writer stops, in place of an operation that is still kept.
-    /// Does not wake the writer.
+    /// Defers `op` until the next submission, or until the writer stops. It replaces any operation
+    /// that is still deferred. Does not wake the writer.
     pub(crate) fn defer(&self, op: WriteOp) {
         *lock(&self.shared.deferred) = Some(op);
     }
@@ -147,8 +149,8 @@ fn write_blocking(storage: &dyn Storage, mut jobs: mpsc::Receiver<Job>, monitor:
     }
 }
 
-/// Does the same in a task, for a simulated disk, which does not block. Before it reports a batch as durable,
-/// it waits for the time that the disk would have needed.
+/// Does the same as `write_blocking` in a task, for a simulated disk, which does not block. Before
+/// it reports a batch as durable, it waits for the time that the disk would have needed.
 async fn write_inline(
     storage: Arc<dyn Storage>,
     mut jobs: mpsc::Receiver<Job>,

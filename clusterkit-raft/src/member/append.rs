@@ -14,15 +14,17 @@ use crate::member::shared::Local;
 use crate::messages::AppendResponse;
 use crate::types::TypeConfig;
 
-/// A heartbeat waits for openraft for the heartbeat interval divided by this.
+/// The heartbeat interval divided by this number is how long a heartbeat waits for openraft before
+/// it takes the fast path.
 const WAIT_DIVISOR: u32 = 10;
 
 impl Local {
     /// Passes `request` to Raft.
     ///
-    /// openraft responds only when all earlier entries are durable. With a slow disk, no heartbeat would be
-    /// acknowledged in time, and all leases would expire during each commit. A heartbeat is therefore acknowledged
-    /// without openraft if all that the acknowledgement claims is durable already, unless the disk is stalled.
+    /// openraft responds only when all earlier entries are durable. With a slow disk, no heartbeat
+    /// would be acknowledged in time, and all leases would expire during each commit. A heartbeat
+    /// is therefore acknowledged without waiting for openraft if everything that the
+    /// acknowledgement confirms is already durable, unless the disk is stalled.
     pub(crate) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -45,7 +47,8 @@ impl Local {
         }
         let is_heartbeat = request.entries.is_empty();
         let waited = async {
-            // Otherwise openraft responds at once, and so short a timer would wake the runtime for nothing.
+            // Start the timer only while a write is in progress. Without a write, openraft responds
+            // at once, and such a short timer would wake the runtime for nothing.
             fsyncs.writing().await;
             tokio::time::sleep(self.options.heartbeat / WAIT_DIVISOR).await;
         };

@@ -1,7 +1,7 @@
 //! Log compaction: keeps the Raft log bounded in bytes and in entries.
 //!
-//! openraft takes a snapshot after a number of entries. This loop also takes one after a number of bytes, and
-//! purges the log behind each snapshot. `quota.rs` bounds the snapshot.
+//! openraft takes a snapshot after a number of entries. This loop also takes one after a number of
+//! bytes, and purges the log behind each snapshot. `quota.rs` bounds the snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::member::shared::Local;
 
-/// A snapshot is taken when it would free this many bytes. With more custom data, it must free as much as it writes.
+/// A snapshot is taken when it would free more than this many bytes. If the custom data is larger
+/// than this, the snapshot must free more than it writes.
 const SNAPSHOT_AFTER_BYTES: usize = 16 << 20;
 
-/// Most bytes of entries that the log keeps behind a snapshot.
+/// The maximum number of bytes of entries that the log keeps behind a snapshot.
 const KEPT_BYTES: usize = 4 << 20;
 
 /// Shortest time between two checks.
@@ -23,7 +24,7 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(20);
 pub(crate) async fn compact(local: Arc<Local>) {
     let mut metrics = local.raft.metrics();
     let mut checked = (None, None);
-    // The custom data in the stored snapshot, approximately.
+    // The approximate size of the custom data in the stored snapshot.
     let mut stored_bytes = local.view.read(|view| view.state.data_bytes());
     loop {
         let (applied, snapshot) = {

@@ -1,8 +1,9 @@
 //! An early election, after a hint that the leader is dead.
 //!
-//! Voters reject candidates while the leader's lease lasts, and normally wait for a random timeout after that. A hint
-//! skips only that timeout, and begins with a pre-vote, so it cannot depose a leader that still reaches a quorum. The
-//! voters campaign in the order of their ids, one heartbeat interval apart, so that they do not split the vote.
+//! Voters reject candidates while the leader's lease lasts, and normally wait for a random timeout
+//! after that. A hint skips only that timeout, and begins with a pre-vote, so it cannot depose a
+//! leader that still reaches a quorum. The voters campaign in the order of their ids, one heartbeat
+//! interval apart, so that they do not split the vote.
 
 use clusterkit_base::clock;
 use clusterkit_core::id::RaftId;
@@ -10,7 +11,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::member::shared::Local;
 
-/// The first voter waits the heartbeat interval divided by this number: the others may have heard the leader later.
+/// The first voter waits for an extra margin, which is the heartbeat interval divided by this
+/// number, because the other voters may have heard from the leader later.
 const MARGIN_PART: u32 = 5;
 
 impl Local {
@@ -42,7 +44,8 @@ impl Local {
         }
     }
 
-    /// Returns the position of this member among the voters other than `leader`, `None` if it is not one of them.
+    /// Returns the position of this member among the voters other than `leader`, `None` if it is
+    /// not one of them.
     fn rank_without(&self, leader: RaftId) -> Option<u32> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

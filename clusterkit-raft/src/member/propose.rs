@@ -1,4 +1,5 @@
-//! Proposals and linearizable reads (ReadIndex). The leader runs them directly; other members forward them to it.
+//! Proposals and linearizable reads (ReadIndex). The leader runs them directly; other members
+//! forward them to it.
 //!
 //! A command is retried only if the leader certainly did not accept it. If the leader may have
 //! accepted it but did not respond, the outcome is reported as unknown.
@@ -89,7 +90,7 @@ impl Local {
         let answer = tokio::select! {
             biased;
             answer = self.propose_here(command.clone(), Some(term), limit) => answer,
-            // The log of the next leader may contain the command or not.
+            // The log of the next leader may or may not contain the command.
             _ = views.wait_for(|view| view.leadership.term > term) => {
                 ProposeAnswer::Unknown(format!("the leadership of term {term} has ended"))
             }
@@ -108,8 +109,8 @@ impl Local {
         }
     }
 
-    /// Writes `command` to the log if this member is the leader. With `decided_in`, the leader must also be
-    /// in that term.
+    /// Writes `command` to the log if this member is the leader. With `decided_in`, the leader must
+    /// also be in that term.
     pub(crate) async fn propose_here(
         &self,
         command: CommandBytes,
@@ -163,8 +164,9 @@ impl Local {
         (metrics.current_leader == Some(self.options.raft_id.0)).then_some(metrics.current_term)
     }
 
-    /// Returns the entry that names this leader, while the state still names an earlier one. A command that arrives
-    /// before the leader's own `Lead` must not overtake it; the second of the two changes nothing.
+    /// Returns the `Lead` command that records this leader in the state, as long as the state still
+    /// names an earlier leader. A command that arrives before the leader's own `Lead` must not
+    /// overtake it. If `Lead` is then written twice, the second one changes nothing.
     fn missing_lead(&self, term: u64) -> Option<CommandBytes> {
         let named = self.view.current().state.term();
         if !(1..term).contains(&named) {
@@ -235,8 +237,8 @@ impl Local {
         }
     }
 
-    /// Returns the read index, which a linearizable read must have applied, if this member can confirm that it
-    /// is the leader.
+    /// Returns the read index, which a linearizable read must have applied, if this member can
+    /// confirm that it is the leader.
     pub(crate) async fn read_index_within(&self, limit: Duration) -> ReadAnswer {
         let confirmed = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
         match tokio::time::timeout(limit, confirmed).await {
@@ -246,8 +248,8 @@ impl Local {
         }
     }
 
-    /// Returns the leader that Raft knows. The view shows a new leader a little later, but earlier while Raft waits for
-    /// the disk.
+    /// Returns the leader that Raft knows. The view usually shows a new leader a little later than
+    /// Raft does, but shows it earlier while Raft waits for the disk.
     pub(crate) fn leader(&self) -> Option<RaftId> {
         let metrics = self.raft.metrics();
         let viewed = self.view.read(|view| view.leadership);
@@ -259,7 +261,8 @@ impl Local {
         }
     }
 
-    /// Waits until the view has applied `index`. Returns `false` if that takes longer than `deadline`.
+    /// Waits until the view has applied `index`. Returns `false` if that takes longer than
+    /// `deadline`.
     pub(crate) async fn wait_applied(&self, index: u64, deadline: Instant) -> bool {
         let mut views = self.view.subscribe();
         let applied = views.wait_for(|view| view.applied.0 >= index);
@@ -286,8 +289,8 @@ impl Local {
             .map(ToString::to_string)
     }
 
-    /// Encodes `command` for the log. Fails if it is too large, or if a member runs a build that does not
-    /// know the command yet.
+    /// Encodes `command` for the log. Fails if it is too large, or if a member runs a build that
+    /// does not know the command yet.
     fn encode(&self, command: &Command) -> Result<CommandBytes, ProposeError> {
         command::encode(command, &self.view.current().state).map(CommandBytes)
     }

@@ -1,7 +1,7 @@
 //! The limit on the total size of custom data, which bounds the snapshot.
 //!
-//! The leader checks it before it appends a write, so `apply` is the same in all releases. `member/propose.rs` calls
-//! it.
+//! The leader checks the limit before it appends a write, so that `apply` behaves the same in all
+//! releases. `member/propose.rs` calls the check.
 
 use clusterkit_base::codec;
 use clusterkit_base::command::check_quota;
@@ -15,8 +15,8 @@ use crate::messages::ProposeAnswer;
 use crate::types::CommandBytes;
 
 impl Local {
-    /// Charges `command` to the quota if it writes custom data. The caller must hold the guard until it has submitted
-    /// the command to Raft, so that the next exact count includes it.
+    /// Charges `command` to the quota if it writes custom data. The caller must hold the guard
+    /// until it has submitted the command to Raft, so that the next exact count includes it.
     pub(crate) async fn charge(
         &self,
         command: &CommandBytes,
@@ -38,7 +38,8 @@ impl Local {
         Ok(Some(headroom))
     }
 
-    /// Waits until everything that was submitted to Raft is applied. Fails if the leadership of `term` ends first.
+    /// Waits until everything that was submitted to Raft is applied. Fails if the leadership of
+    /// `term` ends first.
     async fn apply_submitted(&self, term: u64) -> Result<(), ProposeAnswer> {
         let accepted = self.raft.with_raft_state(|state| {
             let last = state.log_ids.last();

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Semaphore, watch};
 
-/// Most concurrent long polls. Further requests fail, and their senders try another node.
+/// The maximum number of concurrent long polls. Further requests fail, and their senders try
+/// another node.
 const FOLLOWERS_MAX: usize = 256;
 
 /// The state that this node keeps in order to serve observers.
@@ -32,7 +33,8 @@ impl Relay {
         self.closing.send_replace(true);
     }
 
-    /// Returns the highest term of a polling node. That node does not follow leaders of lower terms.
+    /// Returns the highest term of a polling node. That node does not follow leaders of lower
+    /// terms.
     pub(crate) fn higher_term(&self) -> u64 {
         self.higher_term.load(Ordering::Relaxed)
     }

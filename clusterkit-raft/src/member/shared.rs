@@ -1,6 +1,7 @@
 //! [`Local`]: the state that the tasks of one member share.
 //!
-//! Other files add its methods: `propose.rs` for the embedding crate, `observer/serve.rs` for other nodes.
+//! Other files add its methods: `propose.rs` for the embedding crate, `observer/serve.rs` for other
+//! nodes.
 
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,7 +27,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// The parts that all tasks of this member share.
 #[non_structural_derive(Send, Sync)]
 pub(crate) struct Local {
-    /// Behind `dyn`, or the compiler searches all of openraft's types whenever it proves that a future with a node is `Send`.
+    /// This is behind `dyn`, because the compiler would otherwise search all of openraft's types
+    /// whenever it proves that a future that holds a node is `Send`.
     pub(crate) raft: Box<dyn Deref<Target = Raft> + Send + Sync>,
     pub(crate) view: Arc<ViewCell>,
     pub(crate) peers: Arc<Peers>,
@@ -48,7 +50,8 @@ pub(crate) struct Local {
     pub(crate) headroom: tokio::sync::Mutex<Headroom>,
 }
 
-/// How many bytes the leader of `term` can still accept, even if every write so far has added a new key.
+/// How many bytes the leader of `term` can still accept, even if every write so far has added a new
+/// key.
 #[derive(Debug, Default)]
 pub(crate) struct Headroom {
     pub(crate) term: u64,
@@ -88,8 +91,9 @@ impl Local {
 pub(crate) struct Audit {
     /// The commit index up to which the logs are compared.
     pub(crate) end: u64,
-    /// The vote of the leader. Raft shows it only once it is durable.
+    /// The vote of the leader. Raft reports this vote only once it is durable.
     pub(crate) vote: Vote,
-    /// Until then, the entries of that leader wait. Not for ever: this member may need them to reach it.
+    /// Until this time, entries from that leader wait for the audit. They do not wait forever,
+    /// because this member may need those entries to reach the leader.
     pub(crate) holds_until: Instant,
 }

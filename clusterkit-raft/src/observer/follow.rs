@@ -1,12 +1,12 @@
-//! Pull-based replication: fetches committed entries from other nodes, and feeds them to the local Raft as a
-//! leader would.
+//! Pull-based replication: fetches committed entries from other nodes, and feeds them to the local
+//! Raft as a leader would.
 //!
-//! A node outside the Raft membership is an *observer*: the leader sends it nothing and does not count
-//! its vote. While a node hears from no leader, this loop long-polls another node, the *source*
-//! (`serve.rs`). The responses contain only committed entries, and the vote of an elected leader. To the
-//! local Raft they look like delayed messages from that leader. So applying, forwarding, restarting and
-//! joining the membership work as they do for members. A member that the leader cannot reach follows the
-//! Raft log in the same way.
+//! A node outside the Raft membership is an *observer*: the leader sends it nothing and does not
+//! count its vote. While a node hears from no leader, this loop long-polls another node, the
+//! *source* (`serve.rs`). The responses contain only committed entries, and the vote of an elected
+//! leader. To the local Raft they look like delayed messages from that leader. So applying,
+//! forwarding, restarting and joining the membership work as they do for members. A member that the
+//! leader cannot reach follows the Raft log in the same way.
 //!
 //! `sources.rs` chooses the source.
 
@@ -36,7 +36,8 @@ use crate::types::{Entry, LogId, Vote};
 /// A source may hold a long poll for at most `member_timeout` divided by this.
 const WAIT_DIVISOR: u32 = 6;
 
-/// Most requests within one heartbeat interval. Each response has all new entries, so more requests only cost more.
+/// The maximum number of requests within one heartbeat interval. Each response has all new entries,
+/// so more requests would only add cost.
 const ROUNDS_PER_HEARTBEAT: u32 = 5;
 
 /// Follows the log while no leader sends it. Never returns.
@@ -56,7 +57,7 @@ struct Follower {
     sources: Mutex<Sources>,
     /// The last committed entry that this follower passed to Raft.
     appended: Mutex<Option<LogId>>,
-    /// Whether this node has not followed a source without a break since its last audit.
+    /// Whether there has been a gap in following a source since this node's last audit.
     was_silent: AtomicBool,
 }
 
@@ -77,7 +78,8 @@ impl Follower {
     /// Polls the current source in a loop. Switches to another source if it fails.
     async fn poll_source(&self) {
         let heartbeat = self.local.options.heartbeat;
-        // A source whose log is shorter would hold the first request, and so delay the audit.
+        // The first request does not wait. A source whose log is shorter would otherwise hold it,
+        // and so delay the audit.
         let mut wait = Duration::ZERO;
         loop {
             self.wait_for_leader_timeout().await;
@@ -138,8 +140,8 @@ impl Follower {
         }
     }
 
-    /// Returns the time at which this node starts to poll sources, if no leader sends anything before.
-    /// Returns `None` for the only voter, and for a node that knows that it was removed.
+    /// Returns the time at which this node starts to poll sources, if no leader sends anything
+    /// before. Returns `None` for the only voter, and for a node that knows that it was removed.
     fn polls_at(&self) -> Option<Instant> {
         let local = &self.local;
         let this = self.local.options.raft_id;
@@ -147,7 +149,8 @@ impl Follower {
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         if metrics.state.is_leader() {
-            // Without a quorum, it polls too: the cluster may have continued without its voters, and with it as an observer.
+            // A leader without a quorum polls too: the cluster may have continued without this
+            // leader's voters, and with this node as an observer.
             let acked = metrics.last_quorum_acked.as_ref();
             let heard = acked.map(|at| clock::now() - at.into_inner().elapsed());
             let heard = heard.unwrap_or_else(|| local.last_heard());
@@ -168,8 +171,8 @@ impl Follower {
         } else if votes && local.has_heard() {
             local.options.member_timeout
         } else {
-            // Longer than an election takes. A voter that has just started may have been removed from the
-            // membership, and then no leader sends it anything.
+            // This is longer than an election takes. A voter that has just started may have been
+            // removed from the membership, and then no leader sends it anything.
             local.options.election_max * 2
         };
         Some(local.last_heard() + delay)
@@ -190,7 +193,8 @@ impl Follower {
                 id: node.raft_id,
                 address: Arc::from(node.peer_address()),
             },
-            // A member that is down, or is drained and may become an observer at any moment, is tried later.
+            // A member that is down, or is drained and may become an observer at any moment, is
+            // tried later.
             member: node.status.is_live()
                 && view.state.departure(node).may_vote()
                 && membership.get_node(&node.raft_id.0).is_some(),
@@ -223,8 +227,8 @@ impl Follower {
         of_state
             .chain(of_log)
             .chain(seeds)
-            // Compares ids where they are known: a node that has moved may still be recorded with the
-            // address of this one.
+            // Compares ids where they are known: a node that has moved may still be recorded with
+            // the address of this one.
             .filter(|candidate| match candidate.source.id {
                 ANY_NODE => *candidate.source.address != **own,
                 id => id != this,
@@ -232,8 +236,8 @@ impl Follower {
             .collect()
     }
 
-    /// Fetches from `source` the committed entries that this node lacks, and passes them to Raft. Returns whether
-    /// there was anything new.
+    /// Fetches from `source` the committed entries that this node lacks, and passes them to Raft.
+    /// Returns whether there was anything new.
     async fn fetch(&self, source: &Source, wait: Duration) -> Result<bool, FollowError> {
         let (after, vote) = self.known();
 
@@ -270,8 +274,9 @@ impl Follower {
         }
     }
 
-    /// Compares the log up to `end` with that of `source`, before the first entries after a silence: other nodes may have been
-    /// restored meanwhile. `source` has applied the log up to `applied`.
+    /// Compares this node's log up to `end` with the log of `source`. This runs before the first
+    /// entries after a silence are appended, because other nodes may have been restored meanwhile.
+    /// `source` has applied the log up to `applied`.
     async fn audit(
         &self,
         source: &Source,
@@ -373,8 +378,8 @@ impl Follower {
         Ok(true)
     }
 
-    /// Refuses a vote that Raft would not follow. Also refuses a vote for this node: a former leader must not
-    /// become leader again only because another node still remembers its vote.
+    /// Refuses a vote that Raft would not follow. Also refuses a vote for this node: a former
+    /// leader must not become leader again only because another node still remembers its vote.
     fn check(&self, theirs: Vote, ours: Vote) -> Result<(), FollowError> {
         let own = theirs.leader_id.voted_for == self.local.options.raft_id.0;
         if theirs.committed && !own && theirs >= ours {

@@ -1,8 +1,8 @@
 //! Serves the long polls of observers: responds with committed entries and the current leader.
 //!
-//! A response contains only entries that this node has applied, and the vote of an elected leader. So it is
-//! correct no matter which node sends it and how late it arrives, even if the sender or the receiver has
-//! a stale Raft membership. `follow.rs` sends the requests.
+//! A response contains only entries that this node has applied, and the vote of an elected leader.
+//! So it is correct no matter which node sends it and how late it arrives, even if the sender or
+//! the receiver has a stale Raft membership. `follow.rs` sends the requests.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::member::shared::Local;
 use crate::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
 use crate::types::{Entry, LogId, Vote};
 
-/// Most bytes of entries in one response, unless a single entry is larger.
+/// The maximum number of bytes of entries in one response, unless a single entry is larger.
 const RESPONSE_MAX_BYTES: usize = 1 << 20;
 
 /// Longest time that a long poll is held, even if the request allows more.
@@ -39,8 +39,9 @@ impl Local {
         if self.lacks_admission_of(from, request.after) {
             return Err(unavailable("this log has not admitted the node"));
         }
-        // The node would not follow a leader of a lower term, nor audit its log. It has voted in a failed election, or it
-        // followed a leader that the voters have forgotten in a restore.
+        // Record the node's term, because the node would neither follow a leader of a lower term
+        // nor audit its log against that leader. Its term can be higher because it voted in a
+        // failed election, or followed a leader that the voters have forgotten in a restore.
         if self.view.current().state.node(from).is_some() {
             let term = request.vote.leader_id.term;
             self.relay.higher_term.fetch_max(term, Ordering::Relaxed);
@@ -82,9 +83,10 @@ impl Local {
         }
     }
 
-    /// Returns whether `node`, whose log ends at `after`, waits for its admission, and this log has another entry there. The id of
-    /// a node is the index of that entry. This member then has a history that a restore has abandoned, and `node` would take
-    /// it for its own removal.
+    /// Returns whether `node`, whose log ends at `after`, still waits for the entry that admitted
+    /// it to the cluster, while this member's log has a different entry at that index. The id of a
+    /// node is the index of its admission entry. This member then has a history that a restore has
+    /// abandoned, and `node` would conclude from that history that it was removed.
     fn lacks_admission_of(&self, node: RaftId, after: Option<LogId>) -> bool {
         let state = &self.view.current().state;
         after.is_none_or(|id| id.index() < node.0)
@@ -103,8 +105,8 @@ impl Local {
             return Ok(None);
         };
         let next = request.after.as_ref().map_or(0, |id| id.index() + 1);
-        // Raft publishes a vote once it is durable. Entries of that leader may be committed before, and
-        // they must wait for the vote.
+        // Raft publishes a vote only once it is durable. Entries of that leader may be committed
+        // earlier, and they are not sent until the vote is published.
         let ahead = committed
             .filter(|id| id.index() >= next)
             .filter(|id| id.committed_leader_id().term <= vote.leader_id.term);

@@ -1,4 +1,5 @@
-//! Chooses the node from which an observer pulls the Raft log (its *source*), and backs off from failed ones.
+//! Chooses the node from which an observer pulls the Raft log (its *source*), and backs off from
+//! failed ones.
 //!
 //! This module does no IO, and time is an argument. `follow.rs` sends the requests.
 
@@ -69,9 +70,9 @@ impl Sources {
 
     /// Chooses the source to poll.
     ///
-    /// Raft members come before other nodes, the leader is the last of the members, and nodes in the
-    /// same zone come first. A hash of the ids decides the rest, so that observers do not all poll the same
-    /// node. A source that failed is avoided for a while, unless there is no other.
+    /// Raft members come before other nodes, the leader is the last of the members, and nodes in
+    /// the same zone come first. A hash of the ids decides the rest, so that observers do not all
+    /// poll the same node. A source that failed is avoided for a while, unless there is no other.
     pub(crate) fn choose(&mut self, candidates: &[Candidate], now: Instant) -> Option<Source> {
         self.failed.retain(|source, _| {
             candidates
@@ -94,8 +95,8 @@ impl Sources {
         Some(best)
     }
 
-    /// Chooses another source for a cross-check, in order to detect that the current source is stale.
-    /// Alternates between Raft members and other nodes.
+    /// Chooses another source for a cross-check, in order to detect that the current source is
+    /// stale. Alternates between Raft members and other nodes.
     pub(crate) fn cross_check(&mut self, candidates: &[Candidate]) -> Option<Source> {
         self.cross_checks = self.cross_checks.wrapping_add(1);
         let of = |member: bool| {
@@ -125,7 +126,8 @@ impl Sources {
         }
     }
 
-    /// Records that a cross-check found something new. The current source has failed if it sent nothing new itself.
+    /// Records that a cross-check found something new. The current source is then treated as
+    /// failed, unless it has sent something new itself.
     pub(crate) fn found_newer(&mut self, now: Instant) {
         let useful = std::mem::take(&mut self.useful);
         if let Some(current) = self.current.clone().filter(|_| !useful) {
@@ -239,7 +241,8 @@ mod tests {
         sources.answered(&candidates(text)[0].source, true);
         sources.fail(&candidates(text)[0].source, now);
         assert_eq!(chooses(&mut sources, text, now + BACKOFF), 2);
-        // Both members failed, so the observer is next. Once all failed, the first to be allowed again is.
+        // Both members have failed, so the observer is next. Once all sources have failed, the
+        // source whose backoff ends first is chosen.
         sources.fail(&candidates(text)[1].source, now);
         assert_eq!(chooses(&mut sources, text, now), 4);
         sources.fail(&candidates(text)[2].source, now);

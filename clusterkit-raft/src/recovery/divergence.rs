@@ -1,8 +1,8 @@
 //! Detects that the leader's log is not a continuation of what this member has committed.
 //!
-//! Raft rules that out only while disks keep what they have acknowledged. If a quorum is restored from backups, it
-//! elects a leader and reuses log indexes, often terms too. A member that was not restored would mix both histories.
-//! It stops instead: see `reversion.rs`.
+//! Raft rules out such a divergence only while disks keep what they have acknowledged. If a quorum
+//! is restored from backups, it elects a leader and reuses log indexes, often terms too. A member
+//! that was not restored would mix both histories. It stops instead: see `reversion.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
 use crate::options::REQUEST_TIMEOUT;
 use crate::types::{Entry, LogId, Vote};
 
-/// How many entries an audit compares. Most commands contain a timestamp, so a few tell two histories apart.
+/// How many entries an audit compares. Most commands contain a timestamp, so a few tell two
+/// histories apart.
 const AUDITED: u64 = 4;
 
 /// The first and the longest pause between two attempts of an audit.
@@ -46,7 +47,8 @@ impl Local {
         Err(PeerError::Unavailable { detail })
     }
 
-    /// Checks the vote of a leader, and `ids` from its log, against the vote and the committed entries of this member.
+    /// Checks the vote of a leader, and `ids` from its log, against the vote and the committed
+    /// entries of this member.
     pub(crate) fn check_leader(
         &self,
         theirs: Vote,
@@ -73,11 +75,12 @@ impl Local {
         Err(PeerError::Unavailable { detail })
     }
 
-    /// Schedules an audit of the entries that are committed now, if the leader with `vote` is new or was unreachable.
-    /// Call it before the entries of that leader are appended.
+    /// Schedules an audit of the entries that are committed now, if the leader with `vote` is new
+    /// or was unreachable. Call it before the entries of that leader are appended.
     ///
-    /// After a `silence` in which other nodes may have been restored, it waits for the first comparison: a log that has
-    /// mixed two histories could pass later ones. An ordinary failover does not wait.
+    /// After a `silence` in which other nodes may have been restored, this function waits for the
+    /// first comparison, because a log that has already mixed two histories could pass later
+    /// comparisons. After an ordinary failover it does not wait.
     pub(crate) async fn begin_audit(&self, vote: Vote, silence: Duration) -> Result<(), PeerError> {
         let (ours, committed) = self.log.vote_and_committed();
         if ours == Some(vote) && silence <= self.options.election_min {
@@ -118,8 +121,8 @@ impl Local {
         ));
     }
 
-    /// Compares the last entries up to `end` with the leader's. Returns the last index that the leader has applied,
-    /// `None` if no leader has responded.
+    /// Compares the last entries up to `end` with the leader's. Returns the last index that the
+    /// leader has applied, `None` if no leader has responded.
     async fn compare(&self, end: u64) -> Option<u64> {
         let heard = (*self.unaudited.borrow())?.vote;
         let known = self.raft.metrics().borrow_watched().vote;
@@ -131,8 +134,8 @@ impl Local {
         self.compare_with(leader, None, vote, end).await
     }
 
-    /// Compares the last entries up to `end` with those of a node that follows the leader with `vote`. Returns the last index
-    /// that it has applied.
+    /// Compares the last entries up to `end` with the entries of `node`, which follows the leader
+    /// with `vote`. Returns the last index that `node` has applied.
     pub(crate) async fn compare_with(
         &self,
         node: RaftId,
@@ -173,7 +176,8 @@ impl Local {
     }
 }
 
-/// Carries out the audits, which find entries that have the same id and another content. Never returns.
+/// Carries out the audits, which find entries that have the same id as the leader's but different
+/// content. Never returns.
 pub(crate) async fn audit(local: Arc<Local>) {
     let mut scheduled = local.unaudited.subscribe();
     loop {
@@ -189,10 +193,11 @@ pub(crate) async fn audit(local: Arc<Local>) {
         loop {
             match local.compare(upto).await {
                 Some(applied) if upto == end && applied >= end => break,
-                // The leader's log may be shorter, and stay so.
+                // The leader's log may be shorter than this member's, and may stay shorter.
                 Some(applied) => {
                     if applied >= upto {
-                        // The leader may need this member to commit the rest.
+                        // Stop holding back the leader's entries, because the leader may need this
+                        // member to commit the rest.
                         local.unaudited.send_modify(|audit| {
                             audit
                                 .iter_mut()

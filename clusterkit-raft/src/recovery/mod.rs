@@ -1,4 +1,5 @@
-//! Recovery from what Raft itself does not tolerate: a lost quorum, and storage that went back in time.
+//! Recovery from what Raft itself does not tolerate: a lost quorum, and storage that went back in
+//! time.
 
 pub(crate) mod divergence;
 pub(crate) mod previous;

@@ -1,5 +1,5 @@
-//! Keeps the state of a reverted member while it rejoins. Only then can it tell whether it was merely behind, or has data
-//! of a history that the cluster has lost.
+//! Keeps the state of a reverted member while it rejoins. Only after the rejoin can the member tell
+//! whether it was merely behind, or has data from a history that the cluster has lost.
 
 use bytes::Bytes;
 use clusterkit_base::codec;
@@ -11,10 +11,12 @@ use crate::log::state_machine;
 use crate::log::store::{COMMITTED_KEY, PURGED_KEY, load};
 use crate::types::LogId;
 
-/// The storage key of the commit index, as 8 little-endian bytes, and of the state after the whole log.
+/// The storage key of the kept value: the commit index as 8 little-endian bytes, followed by the
+/// state after the whole log.
 const KEY: &str = "previous state";
 
-/// Keeps the state in `storage`, unless an earlier one is still kept: the application's data belongs to that one.
+/// Keeps the state in `storage`, unless an earlier state is still kept: the application's data
+/// belongs to that earlier state.
 pub(super) fn keep_state(storage: &dyn Storage) -> Result<(), StorageError> {
     if storage.meta(KEY)?.is_some_and(|kept| !kept.is_empty()) {
         return Ok(());

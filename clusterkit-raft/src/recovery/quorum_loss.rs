@@ -1,9 +1,10 @@
 //! Forced recovery after a permanent loss of quorum.
 //!
-//! An operator orders it on one survivor, and restarts that node. Before the node opens its Raft log, [`recover`]
-//! replays the whole log, including entries that may not be committed, and replaces it by one snapshot in which this
-//! node is the only voter. The leader of the new generation then brings the other survivors to this state, and promotes
-//! them again. Lost nodes that return are rejected like removed ones.
+//! An operator orders the recovery on one survivor, and restarts that node. Before the node opens
+//! its Raft log, [`recover`] replays the whole log, including entries that may not be committed,
+//! and replaces it by one snapshot in which this node is the only voter. The leader of the new
+//! generation then brings the other survivors to this state, and promotes them again. Lost nodes
+//! that return are rejected like removed nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,17 +31,19 @@ struct Order {
     /// The nodes that do not come back.
     lost: Vec<RaftId>,
     at: UnixMillis,
-    /// The last known term of an elected leader. A later one proves that a quorum has returned.
+    /// The last known term of an elected leader. A leader in a later term proves that a quorum has
+    /// returned.
     term: u64,
-    /// The end of the log. A committed index after it proves the same.
+    /// The last index of the log. A commit index beyond it also proves that a quorum has returned.
     last: u64,
 }
 
-/// How far the term leaps, so that no survivor has committed anything in a later one.
+/// How much a recovery increases the term, so that no survivor can have committed anything in a
+/// later term.
 const TERM_LEAP: u64 = 1 << 20;
 
-/// Orders a forced recovery: at its next start, this node continues without the nodes `lost`. Data that only they have
-/// is lost.
+/// Orders a forced recovery: at its next start, this node continues without the nodes `lost`. Data
+/// that only they have is lost.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails.
@@ -51,7 +54,7 @@ pub fn order_recovery(
     at: UnixMillis,
 ) -> Result<(), StorageError> {
     let (term, committed) = progress(storage)?;
-    // The committed index is written late, so it may still rise to the end of the log.
+    // The commit index is stored lazily, so the stored value may still rise to the end of the log.
     let last = storage.log_bounds()?.map_or(0, |(_, last)| last);
     let order = Order {
         lost: lost.to_vec(),
@@ -88,7 +91,8 @@ fn write_order(storage: &dyn Storage, order: Vec<u8>) -> Result<(), StorageError
     }])
 }
 
-/// Returns the term of the last elected leader (0 if the node has voted since), and the stored commit index.
+/// Returns the term of the last elected leader (0 if the node has voted since), and the stored
+/// commit index.
 fn progress(storage: &dyn Storage) -> Result<(u64, u64), StorageError> {
     let vote: Option<Vote> = load(storage, VOTE_KEY)?;
     let committed: Option<LogId> = load(storage, COMMITTED_KEY)?;
@@ -98,10 +102,12 @@ fn progress(storage: &dyn Storage) -> Result<(u64, u64), StorageError> {
     Ok((term, committed.map_or(0, |id| id.index())))
 }
 
-/// Executes a pending order of [`order_recovery`] for the member `me` in `storage`. Returns the states before and after
-/// it. No control plane may have the storage open. `answers` returns whether a member is reachable from this node.
+/// Executes a pending order of [`order_recovery`] for the member `me` in `storage`. Returns the
+/// states before and after it. No control plane may have the storage open. `answers` returns
+/// whether a member is reachable from this node.
 ///
-/// Drops the order if the cluster has had a quorum since, or if a node that was declared lost is reachable.
+/// Drops the order if the cluster has had a quorum since, or if a node that was declared lost is
+/// reachable.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails or is damaged. Nothing has changed then.
@@ -159,7 +165,8 @@ pub fn recover(
     Ok(Some((before, state)))
 }
 
-/// Replaces the log in `storage` by `snapshot`, which ends with the entry `id`. Withdraws the order of a recovery.
+/// Replaces the log in `storage` by `snapshot`, which ends with the entry `id`. Withdraws any
+/// pending order for a recovery.
 pub(crate) fn replace_log(
     storage: &dyn Storage,
     snapshot: &Snapshot,

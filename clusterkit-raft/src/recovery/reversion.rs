@@ -1,8 +1,10 @@
-//! Log reversion: a member whose storage was rolled back to an earlier state, for example to a backup.
+//! Log reversion: a member whose storage was rolled back to an earlier state, for example to a
+//! backup.
 //!
-//! Such a member has forgotten votes and acknowledgements, so it must not take part again. The leader detects it
-//! (`rpc/network.rs`), or the member itself (`divergence.rs`), its storage, or the embedding crate. The member marks its storage
-//! and stops. Before its next start, [`find_rejoin`] decides how it rejoins.
+//! Such a member has forgotten votes and acknowledgements, so it must not take part again. The
+//! leader detects it (`rpc/network.rs`), or the member itself (`divergence.rs`), its storage, or
+//! the embedding crate. The member marks its storage and stops. Before its next start,
+//! [`find_rejoin`] decides how it rejoins.
 
 use std::sync::Arc;
 
@@ -25,19 +27,21 @@ use crate::types::LogId;
 /// The storage key of the id of the member whose log has reverted.
 pub(crate) const REVERTED_KEY: &str = "reverted";
 
-/// A log that is this far ahead of another one may belong to a later generation, which skips far more indexes.
+/// A log that is this far ahead of another log may belong to a later generation, because a new
+/// generation skips far more indexes than this.
 const GENERATION_GAP: u64 = 1 << 32;
 
 /// How a member whose Raft log has reverted rejoins its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the caller handles every case")]
 pub enum Rejoin {
-    /// Not yet: no leader has a quorum.
+    /// The member cannot rejoin yet, because no leader has a quorum.
     NoQuorum,
     /// As a new member: the cluster works without this one.
     NewMember,
-    /// As the same member. The cluster has begun a new generation, in which this member has promised nothing. Its
-    /// storage now has the leader's snapshot, which names this incarnation of the node.
+    /// As the same member. The cluster has begun a new generation, in which this member has
+    /// promised nothing. Its storage now has the leader's snapshot, which names this incarnation of
+    /// the node.
     SameMember(Incarnation),
 }
 
@@ -76,8 +80,8 @@ pub(crate) fn mark(member: RaftId) -> WriteOp {
     }
 }
 
-/// Queries the running members at `options.seeds` to decide how the reverted member in `storage` can rejoin. No control
-/// plane may have the storage open.
+/// Queries the running members at `options.seeds` to decide how the reverted member in `storage`
+/// can rejoin. No control plane may have the storage open.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails or is damaged.
@@ -112,7 +116,8 @@ pub async fn find_rejoin(
     Ok(otherwise)
 }
 
-/// Decides with the help of the leader at `address`, which has committed the log up to `index`.
+/// Decides how the member rejoins, with the help of the leader at `address`, which has committed
+/// the log up to `index`.
 async fn rejoin_at(
     storage: &dyn Storage,
     peers: &Peers,
@@ -140,7 +145,8 @@ async fn rejoin_at(
     let (Some(node), Some(id)) = (known, snapshot.meta.last_log_id) else {
         return Ok(Rejoin::NewMember);
     };
-    // The old log must go before it is opened: the reverted members may be a quorum of the old voters.
+    // The old log must be replaced before it is opened, because the reverted members may form a
+    // quorum of the old voters.
     quorum_loss::replace_log(storage, &snapshot, id, vote)?;
     Ok(Rejoin::SameMember(node.incarnation))
 }

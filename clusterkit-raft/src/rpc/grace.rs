@@ -1,7 +1,8 @@
 //! [`Grace`]: a member whose own process is scheduled late waits longer for its peers.
 //!
-//! The node measures the delay, with core's `LocalHealth`. The grace extends the timeouts of heartbeats, and delays
-//! pre-votes. It never extends a lease: an acknowledgement counts from when its request was sent.
+//! The node measures the delay, with core's `LocalHealth`. The grace extends the timeouts of
+//! heartbeats, and delays pre-votes. It never extends a lease: an acknowledgement counts from when
+//! its request was sent.
 
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -19,8 +20,9 @@ pub(crate) struct Grace {
     pub(crate) source: OnceLock<Source>,
     /// How long a voter rejects candidates after a message from the leader.
     leader_lease: Duration,
-    /// The last message between this member and the leader, or a follower if it leads. `None` after a hint that the
-    /// leader is dead, which no local delay explains.
+    /// The time of the last message between this member and the leader or, if this member leads, a
+    /// follower. `None` after a hint that the leader is dead, because no local delay explains such
+    /// a hint.
     contact: Mutex<Option<Instant>>,
 }
 
@@ -37,7 +39,8 @@ impl Grace {
         self.source.get().map_or(Duration::ZERO, |source| source())
     }
 
-    /// Returns the `timeout` of a request with the grace. The next request waits for a lost one, so the grace is capped.
+    /// Returns the `timeout` of a request, extended by the grace. The grace is capped, because the
+    /// next request has to wait for a lost request to time out.
     pub(crate) fn extend(&self, timeout: Duration) -> Duration {
         timeout + self.get().min(REQUEST_TIMEOUT)
     }
@@ -50,8 +53,8 @@ impl Grace {
         *self.contact() = None;
     }
 
-    /// Returns whether the delay of this process may explain the silence of the leader, or of its followers. The member
-    /// then neither requests nor grants a pre-vote.
+    /// Returns whether the delay of this process may explain the silence of the leader, or of its
+    /// followers. The member then neither requests nor grants a pre-vote.
     pub(crate) fn excuses_silence(&self) -> bool {
         let grace = self.get();
         let contact = *self.contact();

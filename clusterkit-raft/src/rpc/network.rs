@@ -1,7 +1,8 @@
-//! openraft's network layer: sends its RPCs over a [`Transport`](clusterkit_base::transport::Transport).
+//! openraft's network layer: sends its RPCs over a
+//! [`Transport`](clusterkit_base::transport::Transport).
 //!
-//! There is one [`Link`] for each member. It looks up the address for each request, so it uses a new
-//! address as soon as the member has announced it.
+//! There is one [`Link`] for each member. It looks up the address for each request, so it uses a
+//! new address as soon as the member has announced it.
 //! [`RaftControlPlane`](crate::RaftControlPlane) receives the requests.
 
 use std::collections::BTreeMap;
@@ -43,8 +44,9 @@ use crate::types::{LogId, Snapshot, TypeConfig, Vote};
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// The timeout of a request that may have to open its connection, in heartbeat intervals. A round trip may take one
-/// interval, and TCP, TLS and the request need one round trip each. The fourth is for the handshake's computation.
+/// The timeout of a request that may have to open its connection, in heartbeat intervals. A round
+/// trip may take one interval, and TCP, TLS and the request need one round trip each. The fourth
+/// interval is for the handshake's computation.
 const CONNECT_INTERVALS: u32 = 4;
 
 /// Creates a [`Link`] to each member.
@@ -146,11 +148,13 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Sends a heartbeat. The next one waits for it, so it gets little more time than the last one took. A timeout closes
-    /// the connection, so the next one needs time to connect.
+    /// Sends a heartbeat. The next heartbeat waits for this one, so its timeout is only a little
+    /// longer than the previous heartbeat took. A timeout closes the connection, so the heartbeat
+    /// after a timeout also gets time to connect.
     ///
-    /// After a further timeout, heartbeats are further apart than an election timeout. Otherwise a leader that is too far
-    /// away for their responses would have no quorum, and still keep its followers from electing another one.
+    /// After a second timeout in a row, heartbeats are further apart than an election timeout.
+    /// Otherwise a leader that is too far away to get their responses in time would have no quorum,
+    /// but would still keep its followers from electing another leader.
     async fn send_heartbeat(
         &mut self,
         rpc: &AppendEntriesRequest<TypeConfig>,
@@ -171,8 +175,8 @@ impl Link {
         response
     }
 
-    /// Sends entries. Waits longer than [`REQUEST_TIMEOUT`] only while the member acknowledges heartbeats: then its
-    /// disk is slow, and the connection is not lost.
+    /// Sends entries. Waits longer than [`REQUEST_TIMEOUT`] only while the member acknowledges
+    /// heartbeats: then its disk is slow, and the connection is not lost.
     async fn replicate(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> RpcResult<AppendResponse> {
         let silent = async {
             loop {
@@ -214,8 +218,8 @@ impl Link {
             .map_err(|error| self.translate(kind, error))
     }
 
-    /// Translates `error` for openraft, which backs off if the member is `Unreachable`. This is the case unless
-    /// the connection broke or the request timed out.
+    /// Translates `error` for openraft, which backs off if the member is `Unreachable`. Every error
+    /// maps to that variant, except a broken connection and a timeout.
     fn translate(&self, kind: RpcKind, error: CallError) -> RPCError<TypeConfig> {
         match error {
             CallError::Timeout { after, .. } => RPCError::Timeout(Timeout {
@@ -277,7 +281,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         let response = response?;
         match (&response, acked) {
             (AppendResponse::Success, _) => self.network.record_ack(term, self.target, last),
-            // The member must not catch up as if nothing had happened: it may have lost votes and data, too.
+            // The member has lost entries that it had acknowledged. It must not catch up as if
+            // nothing had happened, because it may have lost votes and data too.
             (AppendResponse::Conflict, Some(acked)) if prev <= Some(acked) => {
                 self.call::<_, ()>(RpcKind::Reverted, &acked, REQUEST_TIMEOUT)
                     .await?;
@@ -319,7 +324,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         if !log.backoff().may_campaign() || log.fsyncs().is_stalled() || grace.excuses_silence() {
             return Err(withheld("elections back off"));
         }
-        // The only other voter may have a slow network.
+        // The timeout is generous, because the only other voter may have a slow network.
         let timeout = grace.extend(option.hard_ttl().max(self.network.connect_timeout() * 2));
         self.call(RpcKind::PreVote, &VoteMessage::new(&rpc), timeout)
             .await

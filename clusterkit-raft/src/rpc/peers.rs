@@ -1,9 +1,9 @@
 //! Sends requests to other members, and checks the requests that arrive.
 //!
-//! The envelope of every Raft request contains the cluster, the sender and the receiver, each with the id of
-//! its data directory. A member handles only requests that are addressed to it. So a member that lost its
-//! disk and returned empty under its old id can neither vote nor acknowledge entries. If it could, committed
-//! entries could be lost. The transport delivers the bytes.
+//! The envelope of every Raft request contains the cluster, the sender and the receiver, each with
+//! the id of its data directory. A member handles only requests that are addressed to it. So a
+//! member that lost its disk and returned empty under its old id can neither vote nor acknowledge
+//! entries. If it could, committed entries could be lost. The transport delivers the bytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,8 +67,9 @@ impl Peers {
 
     /// Sends `body` to the member `to` and waits at most `limit` for the response.
     ///
-    /// Uses the address that the member announced last. If this node has not applied the join of the member
-    /// yet, uses `known_address`. If `to` is [`ANY_NODE`], any node at that address may respond.
+    /// Uses the address that the member announced last. If this node has not applied the join of
+    /// the member yet, uses `known_address`. If `to` is [`ANY_NODE`], any node at that address may
+    /// respond.
     pub(crate) async fn call<Q: Framed + Sync, A: Framed + Terms>(
         &self,
         to: RaftId,
@@ -117,8 +118,8 @@ impl Peers {
         }
     }
 
-    /// Checks and decodes a request of kind `kind`. Returns the sender and the body. A sender that has left
-    /// the cluster is refused unless `takes_part` returns `true` for it.
+    /// Checks and decodes a request of kind `kind`. Returns the sender and the body. A sender that
+    /// has left the cluster is refused unless `takes_part` returns `true` for it.
     pub(crate) fn receive<Q: Framed + Terms>(
         &self,
         kind: RpcKind,
@@ -204,7 +205,8 @@ impl Peers {
     }
 }
 
-/// Refuses a member that has left, and a member with another data directory than the one it joined with.
+/// Refuses a member that has left, and a member with another data directory than the one it joined
+/// with.
 fn admit_sender(
     state: &ClusterState,
     from: RaftId,

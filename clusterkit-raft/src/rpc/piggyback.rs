@@ -1,7 +1,9 @@
-//! Piggybacks the commit index on the next entries, while the leader appends them in quick succession.
+//! Piggybacks the commit index on the next entries, while the leader appends them in quick
+//! succession.
 //!
-//! After each commit, openraft sends every follower an AppendEntries without entries, and the next entries wait for its
-//! response. That doubles the exchanges of a busy leader. `network.rs` sends the requests that remain.
+//! After each commit, openraft sends every follower an AppendEntries without entries, and the next
+//! entries wait for its response. That doubles the exchanges of a busy leader. `network.rs` sends
+//! the requests that remain.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,31 +15,33 @@ use tokio::time::{Instant, timeout};
 
 use crate::types::TypeConfig;
 
-/// How long a commit index waits for entries.
+/// How long an update of the commit index is held back, waiting for entries to carry it.
 const LINGER: Duration = Duration::from_millis(1);
 
-/// Entries that follow others within this time are a burst. The commit of a single entry never waits.
+/// Entries that follow others within this time are a burst. The commit of a single entry never
+/// waits.
 const BURST_GAP: Duration = Duration::from_millis(10);
 
-/// How long no commit index waits after a forwarded request.
+/// After a forwarded request, no update of the commit index is held back for this long.
 const FORWARDED_PAUSE: Duration = Duration::from_secs(1);
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
-/// Decides whether a commit index may wait. Clones share the decision.
+/// Decides whether an update of the commit index may be held back. Clones share the decision.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Piggyback {
     forwarded_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Piggyback {
-    /// Records that a member has forwarded a proposal or a read. Its caller waits for the commit index.
+    /// Records that a member has forwarded a proposal or a read. Its caller waits for the commit
+    /// index.
     pub(crate) fn note_forwarded(&self) {
         *self.forwarded_at() = Some(clock::now());
     }
 
-    /// Returns `requests` without those that have no entries and are soon followed by another one, which has the same
-    /// commit index or a later one.
+    /// Filters `requests`: drops each request that has no entries and is soon followed by another
+    /// request, which carries the same commit index or a later one.
     pub(super) fn coalesce(
         self,
         requests: impl Stream<Item = Append> + Unpin,
@@ -101,7 +105,7 @@ mod tests {
     use super::*;
     use crate::types::{Entry, LogId, Vote};
 
-    /// The requests for one follower. Each is known by its commit index.
+    /// The requests for one follower. Each request is identified by its commit index.
     struct Replication {
         requests: UnboundedSender<Append>,
         sent: BoxStream<'static, Append>,

@@ -1,9 +1,9 @@
 //! Limits the terms that a message may contain.
 //!
-//! Every member adopts the highest term that it receives, and each election needs a higher term than the
-//! one before. After a single message with a term near `u64::MAX`, no election would be possible any more.
-//! So every message between members reports its terms ([`Terms`]), and `peers.rs` refuses messages with a
-//! term that real elections could not have reached.
+//! Every member adopts the highest term that it receives, and each election needs a higher term
+//! than the one before. After a single message with a term near `u64::MAX`, no election would be
+//! possible any more. So every message between members reports its terms ([`Terms`]), and
+//! `peers.rs` refuses messages with a term that real elections could not have reached.
 
 use openraft::entry::RaftEntry;
 use openraft::raft::{
@@ -17,8 +17,8 @@ use crate::messages::{
 };
 use crate::types::{CommandBytes, LogId, TypeConfig, Vote};
 
-/// How far a term in a message may exceed the highest term that this member knows. Ten elections per second
-/// would need 13 years to get there.
+/// How far a term in a message may exceed the highest term that this member knows. Ten elections
+/// per second would need 13 years to get there.
 pub(crate) const TERM_LEAP_MAX: u64 = 1 << 32;
 
 /// A message between members, or a part of one, that may contain terms.
@@ -320,7 +320,8 @@ mod tests {
         let several = answered.wait_for(|answers| *answers >= 3);
         let waited = tokio::time::timeout(LIMIT, several).await;
         let was_sent = matches!(&waited, Ok(Ok(_)));
-        // It holds the counter's lock. The next response would wait for it for ever, on this thread.
+        // `waited` holds the counter's lock. The next response would wait for that lock forever, on
+        // this thread.
         drop(waited);
         assert!(was_sent, "the log was not sent");
         is_unharmed(&member).await;

@@ -1,4 +1,5 @@
-//! [`Backend`]: access to a file of the Raft store, with its reserve of space and its count of progress.
+//! [`Backend`]: access to a file of the Raft store. It frees reserved space when the disk is full,
+//! and counts completed operations as progress.
 
 use std::io;
 use std::sync::Arc;
@@ -8,8 +9,8 @@ use clusterkit_base::disk::{Directory, DiskFile};
 use clusterkit_core::planted;
 use redb::{BackendError, StorageBackend};
 
-/// The name and size of a file that only holds space. It is deleted when the disk is full, so that the node can still
-/// start and commit. The next start with enough space creates it again.
+/// The name and size of a file that only reserves disk space. It is deleted when the disk is full,
+/// so that the node can still start and commit. The next start with enough space creates it again.
 pub(super) const BALLAST_FILE: &str = "clusterkit.ballast";
 pub(super) const BALLAST_BYTES: usize = 1 << 20;
 

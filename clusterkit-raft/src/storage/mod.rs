@@ -1,7 +1,7 @@
 //! The storage of the control plane: the [`Storage`] trait and its two implementations.
 //!
-//! [`RedbStorage`] is in the data directory. [`MemoryStorage`] is for tests, and for clusters that may lose their state.
-//! Check your own implementation with [`crate::testing::check_storage`].
+//! [`RedbStorage`] is in the data directory. [`MemoryStorage`] is for tests, and for clusters that
+//! may lose their state. Check your own implementation with [`crate::testing::check_storage`].
 
 mod file;
 mod redb;

@@ -1,11 +1,12 @@
 //! The durable [`Storage`]: a redb file in the data directory, behind the WAL of `wal.rs`.
 //!
-//! The file has three tables: log, meta and snapshot. Opening the file compares all checksums of redb. As redb
-//! does not do this for later reads, every value also has its own checksum over its key and content. A
-//! damaged file causes an error with its path, never a panic.
+//! The file has three tables: log, meta and snapshot. Opening the file compares all checksums of
+//! redb. As redb does not do this for later reads, every value also has its own checksum over its
+//! key and content. A damaged file causes an error with its path, never a panic.
 //!
-//! A lock file in the same directory shows that the directory is in use. A new database is created under
-//! another name and then renamed. So a process that is killed meanwhile does not leave an incomplete database.
+//! A lock file in the same directory shows that the directory is in use. A new database is created
+//! under another name and then renamed. So a process that is killed meanwhile does not leave an
+//! incomplete database.
 
 use std::fmt;
 use std::io;
@@ -42,10 +43,12 @@ const NEW_FILE: &str = "clusterkit.redb.new";
 /// The format mark of a file that is complete by itself, as it is after [`Storage::close`].
 const FORMAT: u8 = 1;
 
-/// The mark of one that the WAL continues. Builds without the WAL refuse it.
+/// The format mark of a file whose latest writes are in the WAL. Builds without the WAL refuse such
+/// a file.
 const FORMAT_WITH_WAL: u8 = 2;
 
-/// Size of the cache of redb, in bytes. The log store has its own cache for the last entries of the log.
+/// Size of the cache of redb, in bytes. The log store has its own cache for the last entries of the
+/// log.
 const CACHE_BYTES: usize = 16 << 20;
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -59,8 +62,8 @@ const SNAPSHOT_KEY: &str = "current";
 /// Length of the checksum in front of every value, in bytes.
 const SUM_BYTES: usize = 8;
 
-/// Keeps the Raft log, metadata and snapshot in a redb file. Once the cluster has reached the floor, the latest writes are in a WAL
-/// beside it, until the storage is closed.
+/// Keeps the Raft log, metadata and snapshot in a redb file. Once the cluster's feature level has
+/// reached the floor, the latest writes are in a WAL beside that file, until the storage is closed.
 #[derive(Debug)]
 pub struct RedbStorage {
     directory: Arc<dyn Directory>,
@@ -89,7 +92,8 @@ struct Open {
 }
 
 impl RedbStorage {
-    /// Opens the file [`DATABASE_FILE`] in the directory at this path. Creates both if they are missing.
+    /// Opens the file [`DATABASE_FILE`] in the directory at this path. Creates both if they are
+    /// missing.
     ///
     /// # Errors
     /// The same as [`open_in`](Self::open_in).
@@ -116,8 +120,8 @@ impl RedbStorage {
             Some(file) => file.into(),
             None => directory.create(NEW_FILE).map_err(unusable)?.into(),
         };
-        // A process that was killed may leave writes that it did not sync. They must be durable before the
-        // database reads them and adds further writes that depend on them.
+        // A process that was killed may leave writes that it did not sync. They must be durable
+        // before the database reads them and adds further writes that depend on them.
         file.sync().map_err(unusable)?;
         let progress = Arc::<AtomicU64>::default();
         let database = guarded(&path, || {
@@ -135,7 +139,8 @@ impl RedbStorage {
             prepare(&path, &database)?;
             Ok(database)
         })?;
-        // If a later step fails, dropping `storage` closes the database, even if its file is damaged.
+        // If a later step fails, dropping `storage` closes the database, even if its file is
+        // damaged.
         let (storage, mut wal) = Self::load(directory, database, Some(lock), progress)?;
         if let Some(wal) = &mut wal {
             wal.recover(storage.recent().checkpoint).map_err(unusable)?;
@@ -145,7 +150,8 @@ impl RedbStorage {
             let renamed = storage.directory.rename(NEW_FILE, DATABASE_FILE);
             renamed.map_err(unusable)?;
         }
-        // Needed for an existing file too: the process that renamed it may have stopped before this sync.
+        // Needed for an existing file too: the process that renamed it may have stopped before this
+        // sync.
         storage.directory.sync().map_err(unusable)?;
         if let Err(error) = storage.directory.reserve(BALLAST_FILE, BALLAST_BYTES) {
             tracing::warn!(%error, "could not reserve disk space for the Raft log");
@@ -213,7 +219,8 @@ impl RedbStorage {
         let recent = self.recent();
         self.with(|database| {
             let transaction = database.begin_read()?;
-            // The writer may have committed the next checkpoint, and wait for the lock.
+            // The writer may already have committed the next checkpoint, and still be waiting for
+            // the lock on `recent`.
             let is_current = checkpoint_of(&transaction)? == recent.checkpoint;
             let none = Recent::default();
             work(&transaction, if is_current { &recent } else { &none })
@@ -256,7 +263,8 @@ impl RedbStorage {
         open.as_ref().is_some_and(|open| open.lock.is_some())
     }
 
-    /// Writes the recent changes and `batch` in one transaction. With a `format` mark, that is a new checkpoint.
+    /// Writes the recent changes and `batch` in one transaction. If a `format` mark is given, the
+    /// transaction is a new checkpoint.
     fn commit(&self, batch: &[WriteOp], format: Option<u8>) -> Result<(), StorageError> {
         let recent = self.recent();
         let checkpoint = recent.checkpoint + u64::from(format.is_some());
@@ -340,7 +348,8 @@ impl Storage for RedbStorage {
     }
 
     fn set_feature_level(&self, level: u32) {
-        // Below the floor, the node may still be refused, and return to a release that reads no WAL.
+        // Below the floor, the node may still be refused, and be rolled back to a release that
+        // cannot read the WAL.
         self.may_use_wal.store(level >= FLOOR, Ordering::Relaxed);
     }
 
@@ -444,7 +453,8 @@ impl Storage for RedbStorage {
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        // Dropping the database writes to the file, which can panic. The panic must not reach the caller.
+        // Dropping the database writes to the file, which can panic. The panic must not reach the
+        // caller.
         let _ = catch_unwind(AssertUnwindSafe(|| drop(open)));
     }
 

@@ -1,9 +1,9 @@
 //! Checks a whole redb file before it is used, without changing the file.
 //!
-//! redb compares checksums only when it repairs a file after a crash. If a key is damaged on the medium, its
-//! value would seem never to have been stored, even a vote or an identity. The integrity check of redb
-//! repairs damage by returning to an older commit, which would lose acknowledged writes. So the check runs
-//! on an overlay that keeps all changes in memory.
+//! redb compares checksums only when it repairs a file after a crash. If a key is damaged on the
+//! medium, its value would seem never to have been stored, even a vote or an identity. The
+//! integrity check of redb repairs damage by returning to an older commit, which would lose
+//! acknowledged writes. So the check runs on an overlay that keeps all changes in memory.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -37,7 +37,8 @@ struct Overlay {
 #[derive(Debug)]
 struct Changes {
     length: u64,
-    /// The part of the file that is still visible. Bytes that were truncated once must not return.
+    /// The length of the part of the underlying file that is still visible. Bytes that were once
+    /// truncated must not reappear.
     kept: u64,
     pieces: BTreeMap<u64, Vec<u8>>,
 }
@@ -126,8 +127,8 @@ impl StorageBackend for Overlay {
     }
 }
 
-/// Splits the `length` bytes at `offset` at the borders of pieces. Returns for each part its offset in the
-/// file and its range within the bytes.
+/// Splits the `length` bytes at `offset` at the borders of pieces. Returns for each part its offset
+/// in the file and its range within the bytes.
 fn parts(offset: u64, length: usize) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {

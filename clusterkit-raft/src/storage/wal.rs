@@ -1,13 +1,17 @@
-//! The WAL in front of the database of `redb.rs`: an append costs a fraction of a transaction.
+//! The WAL in front of the database of `redb.rs`. An append to the WAL costs only a fraction of a
+//! database transaction.
 //!
-//! It has the entries and metadata that were written since the last transaction, which [`Recent`] keeps in memory too.
-//! Each transaction is a checkpoint: it includes them all, and has a number. A record names the checkpoint that it
-//! follows, so the next one makes it void.
+//! The WAL has the entries and metadata that were written since the last transaction, which
+//! [`Recent`] keeps in memory too. Each transaction is a numbered checkpoint that includes all of
+//! these writes. A record names the checkpoint that it follows, so the next checkpoint makes the
+//! record obsolete.
 //!
-//! The file has a fixed length. So an append needs no space, and a truncated file is not taken for a torn write.
+//! The file has a fixed length. So an append needs no additional disk space, and a truncated file
+//! is not mistaken for a torn write.
 //!
-//! Records that became zeros look as if they were never written. So a second file names the last durable record. It is
-//! written after each fsync and needs none itself: it may lag after a power failure, but is never ahead.
+//! Records that were zeroed by damage look as if they were never written. So a second file names
+//! the last durable record. That file is written after each fsync of the WAL, and needs no fsync
+//! itself: it may lag after a power failure, but is never ahead.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,19 +37,23 @@ pub(super) const END_FILE: &str = "clusterkit.wal.end";
 /// Exists from the discovery of lost records until the member has rejoined its cluster.
 pub(super) const LOST_FILE: &str = "clusterkit.wal.lost";
 
-/// The length of the file. Its checkpoint must fit into the space of the ballast.
+/// The length of the WAL file. A checkpoint of its whole content must fit into the space that the
+/// ballast file reserves.
 const FILE_BYTES: usize = 256 << 10;
 
-/// A larger batch goes to the database at once.
+/// A batch larger than this bypasses the WAL, and is written directly to the database.
 const BATCH_MAX_BYTES: usize = FILE_BYTES / 4;
 
-/// The last bytes of every record. They tell a write that has failed half way from a damaged one.
+/// The last bytes of every record. They distinguish a write that failed halfway from a record that
+/// was damaged.
 const END: &[u8] = b"\xfe\xfd\xfb\xf7";
 
-/// The low bits of a checkpoint's number count. The others identify the process that began to use the WAL.
+/// This many low bits of a checkpoint's number are a counter. The other bits identify the process
+/// that began to use the WAL.
 const COUNT_BITS: u32 = 36;
 
-/// Writes after a checkpoint: one record, or all of them.
+/// The writes that follow a checkpoint: either the writes of one WAL record, or the writes of all
+/// records together.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Recent {
     pub(super) checkpoint: u64,
@@ -67,7 +75,7 @@ impl Recent {
         Self::after(xxh3_64(identity) << COUNT_BITS)
     }
 
-    /// Returns the record for `batch`, unless that needs a transaction.
+    /// Returns the WAL record for `batch`, or `None` if the batch needs a database transaction.
     pub(super) fn of(checkpoint: u64, batch: &[WriteOp]) -> Option<Self> {
         let mut record = Self::after(checkpoint);
         for op in batch {
@@ -108,7 +116,8 @@ impl Wal {
         }
     }
 
-    /// Replaces the file by an empty one, durably. Returns `None`, and changes nothing, if the disk is full.
+    /// Replaces the file by an empty one, durably. Returns `None`, and changes nothing, if the disk
+    /// is full.
     pub(super) fn create(
         directory: &Arc<dyn Directory>,
         progress: &Arc<AtomicU64>,
@@ -179,7 +188,7 @@ impl Wal {
         Ok(Self::new(tail, directory, progress))
     }
 
-    /// Erases a torn write, and makes the records durable that a killed process has not synced. Leaves
+    /// Erases a torn write, and fsyncs the records that a killed process had not synced. Creates
     /// [`LOST_FILE`] if durable writes after `checkpoint` are missing.
     pub(super) fn recover(&mut self, checkpoint: u64) -> io::Result<()> {
         let directory = &self.backend.directory;
@@ -211,7 +220,7 @@ impl Wal {
             return Ok(false);
         }
         let pieces = [bytes.into()];
-        // A file system with copy-on-write needs space even for that.
+        // A copy-on-write file system needs free space even to overwrite existing bytes.
         self.backend
             .with_space(|| self.tail.append(&pieces, false))?;
         self.backend.sync_data()?;
@@ -233,7 +242,8 @@ fn unless_full<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Returns the content of [`END_FILE`]: the records before `next` are durable, and the last one follows `checkpoint`.
+/// Returns the content of [`END_FILE`], which says that the records before `next` are durable, and
+/// that the last of them follows `checkpoint`.
 fn encode_end(checkpoint: u64, next: u64) -> Vec<u8> {
     let mut bytes = [checkpoint, next].map(u64::to_le_bytes).concat();
     bytes.extend(xxh3_64(&bytes).to_le_bytes());
@@ -258,7 +268,8 @@ fn room(tail: &Tail) -> usize {
     usize::try_from(tail.end).map_or(0, |end| FILE_BYTES - end)
 }
 
-/// Returns whether only the beginning of a record follows `tail`. Unlike a crash, an IO error can cut it at any byte.
+/// Returns whether only the beginning of a record follows `tail`. Unlike a crash, an IO error can
+/// cut a record off at any byte.
 fn is_partial_write(tail: &Tail) -> io::Result<bool> {
     let mut rest = vec![0; room(tail)];
     tail.file.read(tail.end, &mut rest)?;

@@ -273,7 +273,7 @@ async fn a_member_that_joins_late_receives_a_snapshot() {
         view.state.data("99").map(|_| ())
     })
     .await;
-    // A member that was stopped while the log was purged also receives one.
+    // A member that was stopped while the log was purged also receives a snapshot.
     let third = lab.join("n3").await;
     lab.until_voters(3).await;
     lab.stop(third).await;
@@ -366,7 +366,7 @@ async fn a_survivor_goes_on_without_a_majority_and_the_others_follow_it() {
     put(lab.any(), "before").await;
     let before = lab.until_alike().await;
     let voters = lab.until_voters(5).await;
-    // The second one stays as it is, and follows.
+    // The second voter survives unchanged, and follows the recovered voter.
     let chosen = voters[0];
     let lost = &voters[2..];
     for &id in lost {

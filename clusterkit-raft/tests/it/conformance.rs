@@ -63,7 +63,7 @@ impl ControlPlane for Flawed {
 }
 
 async fn check(flaw: Flaw) -> Result<(), ControlViolation> {
-    // The suite expects no election but those that it causes.
+    // The suite expects no elections other than the elections that it causes.
     let lab = Lab::of(3, |options| {
         options.election_min *= 5;
         options.election_max *= 5;

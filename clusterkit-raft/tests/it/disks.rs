@@ -91,7 +91,7 @@ async fn a_member_stops_when_a_restored_quorum_has_another_history() {
     }
     let files = restored.iter().map(|id| lab.path(*id).join(DATABASE_FILE));
     let backups: Vec<_> = files.map(|file| (fs::read(&file).unwrap(), file)).collect();
-    // Both histories begin alike, so they tend to have the same terms.
+    // Both histories start from the same backups, so they tend to have the same terms.
     for history in ["original", "fork"] {
         for (backup, file) in &backups {
             fs::write(file, backup).unwrap();

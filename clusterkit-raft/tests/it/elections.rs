@@ -10,9 +10,10 @@ use tokio::time::timeout;
 
 use crate::lab::{LIMIT, Lab, until};
 
-/// Between the leader's lease of 180 ms, and the earliest election timeout after its last heartbeat.
+/// A time after the leader's lease of 180 ms has ended, but before the earliest election timeout,
+/// counted from the leader's last heartbeat.
 const BEFORE_TIMEOUT: Duration = Duration::from_millis(240);
-/// After the latest election timeout, and one tick.
+/// A time after the latest election timeout plus one tick.
 const AFTER_TIMEOUT: Duration = Duration::from_millis(380);
 
 /// Returns three voters that have been idle for long, and their term.

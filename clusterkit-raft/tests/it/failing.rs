@@ -67,7 +67,8 @@ async fn a_leader_that_is_stopped_during_its_handover_remains_a_member() {
         },
     )
     .await;
-    // The other member answers, so the leader asks it to take over, but it cannot store the change.
+    // The other member responds, so the leader asks it to take over, but that member cannot store
+    // the change.
     storage.is_full.store(true, Ordering::SeqCst);
     let unfinished = lab.members[&leader].transfer_leadership().await;
     assert_matches!(unfinished, Err(ProposeError::Unknown { .. }));

@@ -1,4 +1,5 @@
-//! Checks that this build reads the records that each feature level writes to the Raft log and the data directory.
+//! Checks that this build reads the records that each feature level writes to the Raft log and the
+//! data directory.
 
 mod presumed_loss;
 

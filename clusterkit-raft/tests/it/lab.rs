@@ -1,8 +1,8 @@
-//! The test harness: an in-process cluster. Each member has its own directory, and channels connect the
-//! members.
+//! The test harness: an in-process cluster. Each member has its own directory, and channels connect
+//! the members.
 //!
-//! The tests are in the other files. Helpers do not sleep for a fixed time: they check a condition until
-//! it is true or [`LIMIT`] expires.
+//! The tests are in the other files. Helpers do not sleep for a fixed time: they check a condition
+//! until it is true or [`LIMIT`] expires.
 
 #[path = "../../../tests/wait.rs"]
 mod wait;
@@ -88,7 +88,8 @@ impl Lab {
             lab.join(&format!("n{n}")).await;
         }
         let voters = if count < 3 { 1 } else { 3 };
-        // Five members may get more votes before all of them have seen three.
+        // With five members, the number of voters may grow beyond three before every member has
+        // seen exactly three.
         lab.until_voters_are(|chosen| chosen >= voters).await;
         lab
     }
@@ -165,7 +166,8 @@ impl Lab {
         id
     }
 
-    /// Removes a member. The others take part before: the last member that does cannot be removed.
+    /// Removes a member. First activates the nodes that are still joining, because the last active
+    /// member cannot be removed.
     pub(crate) async fn remove(&self, id: RaftId) -> Applied {
         let state = &self.any().view().state;
         let joining = state

@@ -1,5 +1,5 @@
-//! Observers: nodes outside the Raft membership. They follow the Raft log, behave like members for their
-//! application, and become members when a slot is free.
+//! Observers: nodes outside the Raft membership. They follow the Raft log, behave like members for
+//! their application, and become members when a slot is free.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,14 +18,14 @@ use tokio::task::JoinSet;
 
 use crate::lab::{LIMIT, Lab, cluster_id, has, put, put_result, spec, until};
 
-/// Three voters and two standbys. A silent one is replaced after a short time.
+/// Three voters and two standbys. A silent member is replaced after a short time.
 fn three(options: &mut RaftOptions) {
     options.max_voters = 3;
     options.member_timeout = Duration::from_millis(500);
 }
 
-/// The same as [`three`], for a test in which no node fails: a pause of the machine replaces no member and starts no
-/// election.
+/// The same as [`three`], for a test in which no node fails: a pause of the machine replaces no
+/// member and starts no election.
 fn steady(options: &mut RaftOptions) {
     options.max_voters = 3;
     options.member_timeout = Duration::from_secs(60);
@@ -54,7 +54,8 @@ impl Lab {
         lab
     }
 
-    /// Waits until all running nodes agree on this number of voters and standbys, and all of these run.
+    /// Waits until all running nodes agree on this number of voters and standbys, and all of these
+    /// run.
     async fn until_roles(&self, voters: usize, standbys: usize) -> (Vec<RaftId>, Vec<RaftId>) {
         until("voters and standbys", || {
             let mut stats = self.members.values().map(ControlPlane::stats);
@@ -76,7 +77,8 @@ impl Lab {
         ids.filter(|id| !in_log.contains(id)).collect()
     }
 
-    /// Waits until the node `id` has applied the write of `key`. Later entries may still be missing.
+    /// Waits until the node `id` has applied the write of `key`. Later entries may still be
+    /// missing.
     async fn until_has(&self, id: RaftId, key: &str) {
         until(&format!("node {id} has `{key}`"), || {
             self.members[&id].view().state.data(key).map(|_| ())
@@ -202,7 +204,7 @@ async fn rule_08_an_observer_resumes_from_its_own_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_08_observers_replace_dead_members_of_the_log() {
     let mut lab = Lab::with_observers(9, three).await;
-    // Stops all first members of the log, one after the other, and the leader last.
+    // Stops all initial Raft members, one after the other, and the leader last.
     let leader = lab.until_leader().await;
     let stats = lab.any().stats();
     let mut first: Vec<RaftId> = stats.voters.into_iter().chain(stats.learners).collect();
@@ -239,7 +241,8 @@ async fn until_proposed(lab: &Lab, command: Command) {
     panic!("no leader accepted the command");
 }
 
-/// The voter must not wait for a leader for the whole `member_timeout`: it cannot run until it has asked.
+/// The voter must not wait for a leader for the whole `member_timeout`, because it cannot run until
+/// it has polled another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_08_a_voter_that_was_replaced_while_it_was_stopped_asks_other_nodes_soon() {
     let mut lab = Lab::with_observers(6, three).await;
@@ -271,7 +274,7 @@ async fn rule_08_a_removed_observer_learns_that_it_was_removed() {
     })
     .await;
     let observers = lab.observers();
-    // The first observer can learn it at once, the second one is cut off.
+    // The first observer can learn of its removal at once. The second observer is cut off.
     lab.cut_off(observers[1]);
     for id in &observers {
         lab.remove(*id).await;
@@ -293,7 +296,8 @@ async fn rule_08_a_removed_observer_learns_that_it_was_removed() {
     lab.shutdown().await;
 }
 
-/// The voters were restored from backups and have admitted a node, whose seeds still have the earlier history.
+/// The voters were restored from backups and have admitted a node, whose seeds still have the
+/// earlier history.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_gets_no_log_that_lacks_its_admission() {
     let mut lab = Lab::form(three).await;
@@ -304,7 +308,7 @@ async fn a_new_node_gets_no_log_that_lacks_its_admission() {
     put(lab.any(), "last").await;
     lab.start(stranger).await;
     lab.start(removed).await;
-    // A node that was removed before it had any log still learns of that.
+    // A node that was removed before it had any log still learns of its removal.
     lab.until_has(removed, "last").await;
     assert_eq!(lab.members[&stranger].view().state.cluster(), None);
     lab.shutdown().await;
@@ -326,7 +330,8 @@ async fn rule_08_an_observer_whose_source_has_no_news_asks_others() {
     put(lab.any(), "unheard").await;
     let asked = lab.any().stats().learners[0];
     let asked = lab.address(asked);
-    // Then the first observer also reaches one member of the log, and the second one gets the news from it.
+    // Then the first observer also reaches one Raft member, and the second observer gets the new
+    // entries from the first.
     let without: Vec<&str> = rest
         .iter()
         .copied()
@@ -419,7 +424,8 @@ async fn rule_08_after_a_restart_of_all_nodes_acknowledged_writes_are_there() {
     lab.shutdown().await;
 }
 
-/// Restarts the observer `id` with a vote for `candidate` in a later term than the cluster's. Returns that term.
+/// Restarts the observer `id` with a vote for `candidate` in a later term than the cluster's.
+/// Returns that term.
 async fn restart_in_later_term(
     lab: &mut Lab,
     id: RaftId,
@@ -444,7 +450,8 @@ async fn restart_in_later_term(
     term
 }
 
-/// The node voted in an election that no candidate won, and was then removed from the log.
+/// The node voted in an election that no candidate won, and was then removed from the Raft
+/// membership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_08_an_observer_that_voted_in_a_higher_term_gets_a_leader_that_it_can_follow() {
     let mut lab = Lab::with_observers(7, three).await;
@@ -458,8 +465,8 @@ async fn rule_08_an_observer_that_voted_in_a_higher_term_gets_a_leader_that_it_c
     lab.shutdown().await;
 }
 
-/// The voters were restored from backups, and have forgotten the leader that the observer followed. Only a leader of that
-/// term or a later one makes the observer compare the two logs.
+/// The voters were restored from backups, and have forgotten the leader that the observer followed.
+/// Only a leader of that term or a later one makes the observer compare the two logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_voters_reach_the_term_of_an_observer_that_followed_a_forgotten_leader() {
     let mut lab = Lab::with_observers(6, three).await;
@@ -476,7 +483,7 @@ async fn the_voters_reach_the_term_of_an_observer_that_followed_a_forgotten_lead
     lab.shutdown().await;
 }
 
-/// Observers cost the leader nothing, because they ask other members of the log.
+/// Observers cost the leader nothing, because they poll other Raft members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_08_observers_do_not_need_the_leader_as_their_source() {
     let lab = Lab::with_observers(12, three).await;

@@ -74,7 +74,7 @@ struct Disk {
     is_locked: AtomicBool,
 }
 
-/// Reads from memory, and copies that to the [`Disk`] after each batch.
+/// A storage that reads from memory, and copies its memory to the [`Disk`] after each batch.
 #[derive(Debug)]
 struct Planted {
     flaw: Option<Flaw>,

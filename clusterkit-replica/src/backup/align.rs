@@ -1,8 +1,9 @@
-//! Makes the replicas equal again that two builds have written (`machine::drift`).
+//! Makes replicas equal again after two different builds have written to them (`machine::drift`).
 //!
-//! A marked replica waits until the rollout has ended, and compares itself with the others. If it differs, it takes the
-//! snapshot of an unmarked one, on which each operation has met the build that wrote it. If all are marked, the primary
-//! counts as unmarked.
+//! A replica is *marked* if it has applied operations that another build wrote. A marked replica
+//! waits until the rollout has ended, and compares itself with the others. If it differs, it
+//! installs the snapshot of an unmarked replica, on which each operation was applied by the build
+//! that wrote it. If all replicas are marked, the primary counts as unmarked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,10 +24,11 @@ use crate::store::StoreError;
 /// The time between two rounds.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// A failed attempt is followed by a rest of this many times its duration: it may have read a whole partition.
+/// After a failed attempt, the task pauses for this multiple of the attempt's duration, because the
+/// attempt may have read a whole partition.
 const REST_FACTOR: u32 = 2;
 
-/// What the members of a partition have said about their marks.
+/// What the members of a partition have reported about their drift marks.
 #[derive(Default)]
 pub(super) struct Survey {
     pub(super) marked: BTreeSet<RaftId>,
@@ -54,7 +56,7 @@ impl Backups {
         }
     }
 
-    /// Asks `nodes`, and this one, about their replicas of `partition`.
+    /// Asks `nodes` and this node whether their replicas of `partition` are marked.
     pub(super) async fn survey(
         &self,
         partition: PartitionId,
@@ -89,7 +91,8 @@ impl Backups {
         Ok(survey)
     }
 
-    /// Returns false if the rollout has not ended.
+    /// Tries to align this node's replica of `partition`. Returns false if the rollout has not
+    /// ended.
     async fn align(self: &Arc<Self>, partition: PartitionId) -> Result<bool, StoreError> {
         let drift = &self.machine.drift;
         let view = self.host.view();
@@ -118,7 +121,7 @@ impl Backups {
             .into_iter()
             .chain(members)
             .find(|node| !marked.contains(node));
-        // One replica of a partition at a time.
+        // Only one replica of a partition is aligned at a time.
         let Some(source) = source.filter(|_| marked.first() == Some(&me)) else {
             if source.is_none() && record.primary() == Some(me) {
                 drift.clear_until(partition, mark);
@@ -140,7 +143,8 @@ impl Backups {
                 return Err("the unmarked replica was not compared".into());
             }
             if !is_compared(me) {
-                // With the same id, the timeout of the comparison would end the hold of the copy.
+                // The copy needs a new transfer id. With the same id, the comparison's timeout
+                // would end the hold that the copy needs.
                 return self
                     .copy_from(partition, source, transfer.wrapping_add(1))
                     .await
@@ -151,7 +155,8 @@ impl Backups {
         Ok(true)
     }
 
-    /// Returns `None` if the application's data cannot be compared.
+    /// Asks the primary to compare the replicas of `partition`. Returns `None` if the application's
+    /// data cannot be compared.
     async fn request_comparison(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -168,7 +173,8 @@ impl Backups {
         }
     }
 
-    /// Replaces the data of this replica by that of `source`. It stays in the ISR, but not the primary.
+    /// Replaces the data of this replica with the data of `source`. The replica stays in the ISR,
+    /// but does not stay the primary.
     async fn copy_from(
         &self,
         partition: PartitionId,

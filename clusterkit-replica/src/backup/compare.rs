@@ -1,8 +1,9 @@
 //! Compares the replicas of a partition at one position, while writes continue.
 //!
 //! 1. The primary *holds* its followers: they keep appending entries, but apply none for now.
-//! 2. It takes a canonical snapshot at a position that none of them has passed.
-//! 3. Each follower applies entries up to that position, takes its snapshot, and is released. Then all hash theirs.
+//! 2. The primary takes a canonical snapshot at a position that no follower has passed.
+//! 3. Each follower applies entries up to that position, takes its snapshot, and is released. Then
+//!    all replicas hash their snapshots.
 //!
 //! No write waits for a follower's store, so only reads on the followers notice the hold.
 
@@ -27,7 +28,8 @@ use crate::store::{PAGE_BYTES, Snapshot, StoreError};
 const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Backups {
-    /// Starts the comparison `transfer` as the primary, or waits a moment for its result.
+    /// Starts the comparison `transfer` as the primary, unless it is already running, and waits
+    /// briefly for its result.
     pub(super) async fn compare(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -40,8 +42,8 @@ impl Backups {
             .await
     }
 
-    /// Compares this primary with its in-sync followers, or `only` with one. The code `Rejected` means that the application's
-    /// data can never be compared.
+    /// Compares this primary with its in-sync followers, or just with the follower `only` if that
+    /// is given. The code `Rejected` means that the application's data can never be compared.
     pub(super) async fn compare_replicas(
         &self,
         partition: PartitionId,
@@ -67,7 +69,7 @@ impl Backups {
         let nodes = Vec::from_iter(followers.iter().map(|follower| follower.raft_id));
         let mut marked = self.survey(partition, &nodes).await?.marked;
         if only.is_some() && !marked.is_empty() {
-            // `align` decides about them after the rollout.
+            // `align` deals with marked replicas after the rollout.
             let skipped = followers.iter().map(|node| node.id.clone()).collect();
             return Ok(Comparison::new(
                 partition,
@@ -95,7 +97,7 @@ impl Backups {
             .any(|replica| replica.digest != replicas[0].digest)
         {
             marked.extend(self.survey(partition, &nodes).await?.marked);
-            // `align` is going to replace the marked replicas that equal no unmarked one.
+            // `align` is going to replace the marked replicas that match no unmarked replica.
             let is_marked = |replica: &ReplicaDigest| {
                 let mut marked = marked.iter().filter_map(|node| view.node(*node));
                 marked.any(|node| node.id == replica.node)
@@ -143,7 +145,8 @@ impl Backups {
         used.any(|(_, state)| state.store.internals().rollback().is_some())
     }
 
-    /// Returns whether `follower` hashes a state in memory in another way than this build, so that its digest means nothing.
+    /// Returns whether `follower` hashes in-memory states differently from this build, so that its
+    /// digest is not comparable.
     async fn has_other_build(
         &self,
         partition: PartitionId,
@@ -200,7 +203,8 @@ impl Backups {
                 ignores_order: true,
             };
             let response = self.send_backup_request(follower, partition, request).await;
-            // Only the build of this node decides that its data cannot be compared.
+            // Only this node's build may decide that the data can never be compared, so a
+            // follower's rejection is treated as temporary.
             let is_rejected = |problem: &Problem| problem.code == ProblemCode::Rejected;
             match response.map_err(|problem| {
                 if is_rejected(&problem) {
@@ -224,7 +228,8 @@ impl Backups {
     ) -> Result<Position, Problem> {
         let held = self.partitions.update(partition, |local| {
             let applied = local.replica.applied();
-            // The later comparison wins. Otherwise each failed attempt would leave a hold that fails the next one.
+            // The later comparison wins. Otherwise each failed attempt would leave a hold that
+            // fails the next one.
             local.hold_at(transfer, applied.seq);
             applied
         });
@@ -237,13 +242,15 @@ impl Backups {
         Ok(applied)
     }
 
-    /// Lets the hold of `transfer` pass the entries up to `seq`, or ends it.
+    /// Lets the follower apply the entries up to `seq` under the hold of `transfer`. If `seq` is
+    /// `None`, ends the hold.
     pub(super) fn move_hold(&self, partition: PartitionId, transfer: u64, seq: Option<u64>) {
         self.partitions
             .update(partition, |local| local.move_hold(transfer, seq));
     }
 
-    /// Starts to hash this follower at `position`, or waits a moment for the result.
+    /// Starts to hash this follower's replica at `position`, unless that is already running, and
+    /// waits briefly for the result.
     pub(super) async fn digest(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -302,7 +309,8 @@ impl Backups {
         mut snapshot: Box<dyn Snapshot>,
     ) -> Result<Digest, Problem> {
         let mut hasher = Box::new(Xxh3::new());
-        // One call for each page, so that neither a shutdown nor the watchdog waits for all of them.
+        // Make one store call for each page, so that neither a shutdown nor the watchdog has to
+        // wait for all pages.
         loop {
             let reading = self.machine.call_store(move |_| {
                 let page = snapshot.next_page(PAGE_BYTES)?;

@@ -1,4 +1,5 @@
-//! Reads a partition on its primary: its snapshot for a backup, or whether a restore would replace any data.
+//! Reads a partition on its primary, either to send its snapshot for a backup, or to check whether
+//! a restore would replace any data.
 
 use bytes::{Bytes, BytesMut};
 use clusterkit::error::describe;
@@ -28,7 +29,8 @@ impl Backups {
         Problem::new(ProblemCode::Internal, message)
     }
 
-    /// Waits until this node, as the owner of `partition`, has applied every write that was acknowledged so far.
+    /// Waits until this node, as the owner of `partition`, has applied every write that was
+    /// acknowledged so far.
     pub(super) async fn catch_up_as_owner(
         &self,
         partition: PartitionId,
@@ -43,7 +45,8 @@ impl Backups {
 
     pub(super) async fn is_empty(&self, partition: PartitionId) -> Result<bool, Problem> {
         let partitions = &self.partitions;
-        // If a restore has begun, this primary accepts no write after this.
+        // After this barrier, this primary knows if a restore has begun, and then accepts no more
+        // writes.
         self.host
             .node()
             .read_barrier()
@@ -59,7 +62,8 @@ impl Backups {
         if let Some(is_empty) = known.flatten() {
             return Ok(is_empty);
         }
-        // Includes the operations that the log has dropped since the barrier.
+        // Ask the store, whose data includes the operations that the log has dropped since the
+        // barrier.
         let shared = partitions.share_data(partition, applied).await;
         let shared = shared.map_err(|error| try_again(partition, error))?;
         let asking = partitions.with_data(partition, shared, move |machine, _| {

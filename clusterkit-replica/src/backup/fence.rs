@@ -1,12 +1,13 @@
-//! Keeps the application away from all partitions while a restore is unfinished. It would read partitions that are still
-//! empty, and the restore would replace its writes. Its requests wait in `Host::pass_fence`; its jobs end here.
+//! Keeps the application away from all partitions while a restore is unfinished. Otherwise the
+//! application would read partitions that are still empty, and the restore would overwrite its
+//! writes. The application's requests wait in `Host::pass_fence`, and this module ends its jobs.
 
 use clusterkit_http::api::{Problem, ProblemCode};
 
 use super::Backups;
 
 impl Backups {
-    /// Returns whether `run` is the one that may replace partitions.
+    /// Returns whether `run` is the current run of a restore, which alone may replace partitions.
     pub(super) fn is_current_run(&self, run: u64) -> bool {
         self.host.view().restore_run() == Some(run)
     }
@@ -32,14 +33,15 @@ impl Backups {
         }
     }
 
-    /// Ends [`Self::restore_begins`], if a restore is unfinished.
+    /// Wakes all callers of [`Self::restore_begins`], if a restore is unfinished.
     pub(crate) fn cancel_jobs_for_restore(&self) {
         if self.host.awaits_restore() {
             self.restore_seen.notify_waiters();
         }
     }
 
-    /// Waits until a restore is unfinished. A job must end then: what it has read will be replaced.
+    /// Waits until a restore is in progress. A job must end then, because the data that it has read
+    /// will be replaced.
     pub(crate) async fn restore_begins(&self) {
         let seen = self.restore_seen.notified();
         if !self.host.awaits_restore() {

@@ -1,14 +1,16 @@
-//! Snapshots for backups and restores. `clusterkit-client` runs both, through the endpoints of any node.
+//! Snapshots for backups and restores. `clusterkit-client` runs both, through the endpoints of any
+//! node.
 //!
-//! That node relays each request to the primary of the partition. There, `download` reads snapshots and `upload`
-//! receives them, both in the encoding of `format`. `split` divides one among more partitions, and `replace` installs
-//! one on the ISR. `transfers` keeps the state
-//! between two requests, and `fence` stops the application's requests meanwhile. `compare` verifies replicas, and
-//! `align` makes them equal after an upgrade of the application. `verdict` compares a follower whose results differ from its
-//! primary's, and `refusals` stops the calls that keep causing that.
+//! That node relays each request to the primary of the partition. There, `download` reads snapshots
+//! and `upload` receives them, both in the encoding of `machine::format`. `split` divides a
+//! snapshot among more partitions, and `replace` installs a snapshot on the ISR. `transfers` keeps
+//! the state between two requests, and `fence` stops the application's requests during a restore.
+//! `compare` verifies replicas, and `align` makes them equal after an upgrade of the application.
+//! `verdict` compares a follower whose results differ from its primary's, and `refusals` stops the
+//! calls that keep making replicas differ.
 //!
-//! [`Backups`] owns the transfers and jobs in progress, and has messages of its own. It reads and replaces replicas
-//! through `Partitions`, and uses `Replication` only to fetch a snapshot.
+//! [`Backups`] owns the transfers and jobs in progress, and has messages of its own. It reads and
+//! replaces replicas through `Partitions`, and uses `Replication` only to fetch a snapshot.
 
 mod align;
 mod compare;
@@ -65,9 +67,11 @@ enum Request {
         offset: u64,
         chunk: Bytes,
     },
-    /// The primary asks a follower to fetch and install its snapshot, and repeats that until it is done.
+    /// The primary asks a follower to fetch and install its snapshot, and repeats that until it is
+    /// done.
     Replace(Replacement),
-    /// Never leaves its node.
+    /// Checks a chunk of a snapshot. This request is always handled locally, and never sent to
+    /// another node.
     Check {
         transfer: u64,
         offset: u64,
@@ -84,18 +88,21 @@ enum Request {
     Digest {
         transfer: u64,
         position: Position,
-        /// False from release 0.1.6, which hashes the states in memory in another way.
+        /// False if the sender runs release 0.1.6, which hashes in-memory states differently.
         #[serde(default)]
         ignores_order: bool,
     },
-    /// A follower asks its primary to compare their states, and repeats that until it is done. It suspects `operation`.
+    /// A follower asks its primary to compare their states, and repeats the request until that is
+    /// done. `operation` is the suspected cause of the mismatch.
     Verdict {
         transfer: u64,
         operation: Option<OpName>,
     },
-    /// The primary tells a follower that the scrub has found it to differ.
+    /// The primary tells a follower that the scrub has found a difference in the follower's
+    /// replica.
     Suspect,
-    /// Asks for the mark of a replica, and whether its build writes the entry `sample`.
+    /// Asks whether a replica has a drift mark, and whether its build is one that writes the entry
+    /// `sample`.
     Drift {
         sample: Option<Bytes>,
     },
@@ -116,7 +123,8 @@ enum Response {
     },
 }
 
-/// Returns the problem after which a client starts the transfer of `partition` over, at the same node.
+/// Returns the problem after which a client starts the transfer of `partition` over, at the same
+/// node.
 fn try_again(partition: PartitionId, reason: impl std::fmt::Display) -> Problem {
     let message = format_args!("partition {partition}: {reason}");
     Problem::new(ProblemCode::StaleRoute, message)
@@ -136,13 +144,15 @@ pub(crate) struct Backups {
     uploads: Transfers<u64, Upload>,
     /// The snapshots that this node installs as a follower.
     installations: Transfers<Position, Job<()>>,
-    /// The snapshots whose first page is to be checked, each with the number of bytes that have arrived.
+    /// The snapshots whose first page is to be checked, each with the number of bytes that have
+    /// arrived.
     checks: Transfers<u64, (u64, Option<Split>, PageDecoder)>,
-    /// The comparisons that this node makes as a primary, and its parts in them as a follower.
+    /// The comparisons that this node runs as a primary, and its parts in comparisons as a
+    /// follower.
     comparisons: Transfers<u64, Job<Comparison>>,
     digests: Transfers<u64, Job<Digest>>,
     verdicts: Transfers<u64, Job<Verdict>>,
-    /// Changes with the build of the application.
+    /// An id that changes with the build of the application.
     build: String,
     /// Notifies running jobs of an unfinished restore.
     restore_seen: Notify,
@@ -183,7 +193,8 @@ impl Backups {
         Job(result)
     }
 
-    /// Waits a moment for the result of the job with this partition and id. Starts `work` if there is none.
+    /// Waits briefly for the result of the job with this partition and id. Starts `work` if there
+    /// is no such job.
     async fn poll_job<Id: Copy + Ord, T: Send + 'static>(
         &self,
         jobs: &Transfers<Id, Job<T>>,
@@ -200,7 +211,7 @@ impl Backups {
         Ok(result)
     }
 
-    /// Ends the transfers that were given up.
+    /// Drops the transfers that the other side has abandoned.
     pub(crate) async fn drop_idle_backups(&self) {
         let machine = &self.machine;
         let now = self.host.now();
@@ -233,7 +244,8 @@ impl Backups {
         codec::decode_own(PROTOCOL, &response).map_err(internal)?
     }
 
-    /// Handles `request` on the application's runtime: a store that hangs must not block the threads of the node.
+    /// Handles `request` on the application's runtime: a store that hangs must not block the
+    /// threads of the node.
     async fn handle_backup_request(
         self: &Arc<Self>,
         from: RaftId,
@@ -311,7 +323,7 @@ impl Backups {
     }
 }
 
-/// Receives the requests of this node's endpoints, and those of other nodes.
+/// Receives the requests from this node's endpoints and from other nodes.
 pub(crate) struct BackupHandler(pub(crate) Weak<Backups>);
 
 impl BackupHandler {

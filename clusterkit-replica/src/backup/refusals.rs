@@ -1,8 +1,8 @@
-//! The operations that the cluster refuses, because they keep making replicas differ (`verdict`). They are custom data, so that
-//! every primary knows them, also after a restart.
+//! The operations that the cluster refuses, because they keep making replicas differ (`verdict`).
+//! The refusals are stored as custom data, so that every primary knows them, even after a restart.
 //!
-//! A refusal ends when an operator acknowledges the alarm `divergence`, or when one of the two nodes that have differed gets
-//! another build or leaves the cluster.
+//! A refusal ends when an operator acknowledges the alarm `divergence`, or when one of the two
+//! nodes that have differed gets another build or leaves the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::host::WAIT_TIMEOUT;
 use crate::host::view::ClusterView;
 use crate::machine::divergence::OpName;
 
-/// Its value is a JSON array of [`Refusal`]s.
+/// The key in the custom data. Its value is a JSON array of [`Refusal`]s.
 const KEY: &str = "clusterkit:refused-calls";
 
 const END: &str = "deploy a build that fixes it, or allow it again with `clusterkit acknowledge`";
@@ -43,8 +43,9 @@ fn read(view: &ClusterView<'_>) -> Vec<Refusal> {
 }
 
 impl Backups {
-    /// Adds a refusal of `operation`, in which this node has differed from `primary`, with its build. If that fails, the next
-    /// divergence repeats it.
+    /// Adds a refusal of `operation`, for which this node has differed from the primary. `primary`
+    /// is the primary's id and build. If storing the refusal fails, the next divergence tries
+    /// again.
     pub(super) async fn refuse(
         &self,
         operation: OpName,
@@ -73,7 +74,7 @@ impl Backups {
         let _ = tokio::time::timeout(WAIT_TIMEOUT, refusing).await;
     }
 
-    /// Returns false if the outcome is unknown.
+    /// Stores `refusals` in the custom data. Returns false if the outcome is unknown.
     async fn write_refusals(&self, view: &ClusterView<'_>, refusals: &[Refusal]) -> bool {
         let version = view.data(KEY).map(|entry| entry.version);
         let value = serde_json::to_vec(refusals)
@@ -82,7 +83,8 @@ impl Backups {
         self.host.handle().replace_data(KEY, version, value).await
     }
 
-    /// Gives the machine and the status the refusals of the cluster, and deletes those that have ended.
+    /// Passes the cluster's refusals on to the state machine and the status, and deletes the
+    /// refusals that have ended.
     pub(crate) async fn watch_refusals(self: Arc<Self>) {
         let mut view = self.host.view();
         let mut had_any = false;

@@ -1,6 +1,8 @@
-//! Replaces the data of a partition on its whole ISR by an uploaded snapshot. `protocol::replace` has the rules.
+//! Replaces the data of a partition on its whole ISR by an uploaded snapshot. `protocol::replace`
+//! has the rules.
 //!
-//! The followers fetch the snapshot from the primary's store, as they do for catch-up, but stay in the ISR.
+//! The followers fetch the snapshot from the primary's store, as they do for catch-up, but stay in
+//! the ISR.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +23,14 @@ use crate::protocol::ReplicaState;
 use crate::replication::discard::{Discarded, Reason};
 use crate::store::StoreError;
 
-/// How long an installation waits for another replica: to catch up, or to have a slot for a transfer.
+/// How long an installation waits for another replica: to catch up, or to have a slot for a
+/// transfer.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// After so many failed requests, the primary leaves a follower to `monitor::repair` and catch-up.
+/// After this many failed requests, the primary leaves a follower to `monitor::repair` and
+/// catch-up.
 const FAILURES_MAX: u32 = 3;
 
 /// What the primary tells its followers about its snapshot.
@@ -41,7 +45,8 @@ pub(super) fn no_space(partition: PartitionId) -> Problem {
 }
 
 impl Backups {
-    /// Returns the problem of a partition that cannot take a snapshot now, and what its members report.
+    /// Returns the error for a partition that cannot install a snapshot now, including the causes
+    /// that its members report.
     pub(super) fn not_ready(&self, partition: PartitionId) -> Problem {
         let view = self.host.view();
         let record = view.partition(partition).into_iter();
@@ -64,7 +69,8 @@ impl Backups {
         }
     }
 
-    /// Returns whether every live member of `partition` is in sync, and these are enough for a write.
+    /// Returns whether every live member of `partition` is in sync, and these are enough for a
+    /// write.
     pub(super) fn is_whole(&self, partition: PartitionId, local: &LocalPartition) -> bool {
         let view = self.host.view();
         let record = view.partition(partition);
@@ -104,7 +110,8 @@ impl Backups {
             previous = copy;
             copied_at = Some(at);
         }
-        // The restore may have been given up or taken over during the upload, or a move may have begun.
+        // The restore may have been abandoned, or taken over by another run, during the upload. A
+        // move may also have begun.
         partitions.update(partition, |_| ());
         let suspended = partitions.wait_for(partition, REPLICA_TIMEOUT, |local| {
             let has_changed = copied_at
@@ -256,8 +263,8 @@ impl Backups {
         Err("the snapshot is no longer needed".into())
     }
 
-    /// Installs `data` on this suspended replica. If the store rejects it, installs `previous`. If the epoch has changed,
-    /// the replica is left empty instead.
+    /// Installs `data` on this suspended replica. If the store rejects it, installs `previous`. If
+    /// the epoch has changed, the replica is left empty instead.
     async fn install_replacement(
         &self,
         partition: PartitionId,

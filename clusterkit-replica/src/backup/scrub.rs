@@ -1,8 +1,10 @@
-//! The background scrub: reads all data of this node slowly, so that damage is found while other replicas are intact.
+//! The background scrub: reads all data of this node slowly, so that damage is found while other
+//! replicas are intact.
 //!
-//! A primary compares the replicas of its partitions, which makes each store verify its checksums; `monitor::repair`
-//! replaces a damaged one. Replicas that differ raise an alarm. Followers then take the primary's state, unless a majority
-//! differs from that. A damaged WAL is written again from the stores.
+//! A primary compares the replicas of its partitions, which makes each store verify its checksums;
+//! `monitor::repair` replaces a damaged replica. Replicas that differ raise an alarm. Followers
+//! then take the primary's state, unless a majority differs from the primary. A damaged WAL is
+//! rewritten from the stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +25,12 @@ use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::store::StoreError;
 
-/// The scrub rests for this many times as long as it has worked. Three replicas then spend 1 % of their time on it.
+/// The scrub pauses for this multiple of the time that it has worked. Three replicas then spend 1 %
+/// of their time on scrubbing.
 const REST_FACTOR: u32 = 300;
 
-/// A longer rest would follow a step that has waited for a timeout, or for a suspend.
+/// The longest pause. Without this cap, a step that waited for a timeout, or during which the
+/// machine was suspended, would cause a longer pause.
 const REST_MAX: Duration = Duration::from_hours(1);
 
 const IS_OFF: &str = "the scrub is off, so damaged or diverged replicas can go unnoticed: set \
@@ -43,7 +47,8 @@ impl Backups {
             return self.host.warn(IS_OFF);
         }
         self.check_comparable().await;
-        // From a random place, so that frequent restarts leave nothing out. The step after the last partition is the WAL.
+        // Start at a random step, so that frequent restarts leave nothing out. The step after the
+        // last partition is the WAL.
         let first = xxhash_rust::xxh3::xxh3_64(node.incarnation().to_string().as_bytes());
         let mut can_compare = true;
         for turn in first >> 1..u64::MAX {
@@ -81,7 +86,8 @@ impl Backups {
         }
     }
 
-    /// Warns as soon as this node has a replica, if that cannot be compared. The scrub may take an hour to get there.
+    /// Warns as soon as this node has a replica, if that replica cannot be compared. The scrub
+    /// itself may take an hour to reach it.
     async fn check_comparable(&self) -> Option<()> {
         let held = |view: &ClusterView<'_>| {
             let me = view.me()?;
@@ -164,7 +170,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Makes the next pass read the files of the stores. That takes a commit, which a full disk could fail.
+    /// Drops the caches of the stores, so that the next pass reads their files. That needs a
+    /// commit, which could fail on a full disk.
     async fn drop_caches(&self, disk: &Disk) -> Result<(), StoreError> {
         if !disk.space().is_full() {
             let begun = self.host.now();

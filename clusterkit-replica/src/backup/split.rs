@@ -1,7 +1,8 @@
-//! Restores a backup into a cluster with a multiple of its partitions. `upload` applies it to each page.
+//! Restores a backup into a cluster whose partition count is a multiple of the backup's. `upload`
+//! applies the split to each page.
 //!
-//! Every partition receives the snapshot of its parent, and keeps its own keys. That happens before a page reaches the WAL
-//! or a store, so the rest of a restore does not know of it.
+//! Every partition receives the snapshot of its parent, and keeps only its own keys. That happens
+//! before a page reaches the WAL or a store, so the rest of a restore is unaware of the split.
 
 use std::cell::Cell;
 

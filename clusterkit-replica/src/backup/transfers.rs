@@ -17,7 +17,7 @@ use crate::partitions::fetched::FetchedSnapshot;
 /// How long the other side may take to send its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a request waits for a job, before it responds that this is not done.
+/// How long a request waits for a job before it responds that the job is not done yet.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The hash of a replica, or `None` if it is damaged.
@@ -27,7 +27,8 @@ pub(super) type Digest = Option<String>;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Verdict {
     pub(super) differs: bool,
-    /// The typed call that has the suspected operation, if the primary has served one.
+    /// The name of the typed call that issues the suspected operation, if the primary has served
+    /// such a call.
     pub(super) call: Option<String>,
     pub(super) build: String,
 }
@@ -54,11 +55,11 @@ pub(super) struct Receiving {
     pub(super) is_checked: bool,
 }
 
-/// A task that takes longer than one request. It runs to its end even if this is dropped.
+/// A task that takes longer than one request. It runs to its end even if this handle is dropped.
 pub(super) struct Job<T>(pub(super) oneshot::Receiver<Result<T, Problem>>);
 
 impl<T> Job<T> {
-    /// Waits a moment for the result. Call it again only if it has returned `None`.
+    /// Waits briefly for the result. Call this method again only if it has returned `None`.
     pub(super) async fn poll(&mut self) -> Result<Option<T>, Problem> {
         let ended = tokio::time::timeout(POLL_TIMEOUT, self.result()).await;
         ended.ok().transpose()
@@ -73,7 +74,8 @@ pub(super) fn stopped() -> Problem {
     Problem::new(ProblemCode::ShuttingDown, "the replica has stopped")
 }
 
-/// Transfers of one kind, each under its partition and an id. A request takes its transfer out while it works on it.
+/// Transfers of one kind, each under its partition and an id. A request takes its transfer out
+/// while it works on it.
 pub(super) struct Transfers<Id, T>(Mutex<BTreeMap<(PartitionId, Id), (Instant, T)>>);
 
 impl<Id, T> Default for Transfers<Id, T> {
@@ -95,7 +97,7 @@ impl<Id: Ord, T> Transfers<Id, T> {
         Some(self.all().remove(&(partition, id))?.1)
     }
 
-    /// Keeps `transfer` for the request that follows the one at `now`.
+    /// Keeps `transfer` for the next request. `now` is the time of the current request.
     pub(super) fn keep(&self, partition: PartitionId, id: Id, transfer: T, now: Instant) {
         self.all().insert((partition, id), (now, transfer));
     }

@@ -1,4 +1,5 @@
-//! Receives a snapshot from a backup on the primary of its partition, or checks one on any node. `replace` installs it.
+//! Receives a snapshot from a backup on the primary of its partition, or checks such a snapshot on
+//! any node. `replace` installs a received snapshot.
 
 use std::sync::Arc;
 
@@ -20,7 +21,8 @@ fn malformed(partition: PartitionId, reason: &str) -> Problem {
 }
 
 impl Backups {
-    /// Takes the next chunk. An empty one installs the snapshot. Returns whether that is committed.
+    /// Receives the next chunk. An empty chunk installs the snapshot. Returns whether the
+    /// installation is committed.
     pub(super) async fn upload(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -116,8 +118,9 @@ impl Backups {
         })))
     }
 
-    /// Takes the next chunk. Returns whether the store has found no fault with the first page, or there is none. Of a
-    /// snapshot that is split, it checks all pages.
+    /// Receives the next chunk. Returns whether the check has passed: the store has found no fault
+    /// with the first page, or the snapshot has no page. If the snapshot is split, all pages are
+    /// checked.
     pub(super) async fn check_first_page(
         &self,
         partition: PartitionId,
@@ -156,7 +159,8 @@ impl Backups {
         Ok(is_complete)
     }
 
-    /// Returns the pages that `page` of a backup becomes in this cluster, and whether their store has checked them all.
+    /// Converts `page` of a backup into pages for this cluster. Also returns whether the store has
+    /// checked all of them.
     async fn convert_page(
         &self,
         partition: PartitionId,

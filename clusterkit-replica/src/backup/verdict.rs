@@ -1,9 +1,11 @@
-//! Decides about a follower whose results differ from its primary's (`protocol::checks`), by a comparison of their states.
+//! Decides what happens to a follower whose results differ from its primary's (`protocol::checks`),
+//! by comparing their states.
 //!
-//! - If the states are equal, or cannot be compared, the trigger counts as harmless on this node. Its further mismatches keep no
-//!   replica from serving, and are compared at the pace of a background task.
-//! - If they differ, the follower halts and raises an alarm. `replication::halts` gives it the primary's state, and `refusals`
-//!   stops a call that keeps causing this.
+//! - If the states are equal, or cannot be compared, the trigger of the mismatch counts as harmless
+//!   on this node. Further mismatches with that trigger keep no replica from serving, and are
+//!   compared at the pace of a background task.
+//! - If the states differ, the follower halts and raises an alarm. `replication::halts` gives it
+//!   the primary's state, and `refusals` stops a call that keeps causing such a divergence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +29,8 @@ const VERDICTS_MAX: usize = 8;
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// After a comparison for a harmless trigger, a node rests so many times as long as that has taken, within these limits.
+/// After a comparison for a harmless trigger, a node pauses for this multiple of the comparison's
+/// duration, within the limits in `REST`.
 const REST_FACTOR: u32 = 50;
 const REST: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(600));
 
@@ -43,7 +46,8 @@ impl Backups {
                 .take(VERDICTS_MAX)
                 .into_iter()
                 .map(async |partition| {
-                    // Another verdict may have shown its trigger to be harmless.
+                    // Another verdict may have shown that the trigger of this replica's mismatch is
+                    // harmless.
                     let is_suspect = self
                         .partitions
                         .update(partition, |local| local.condition().has(Flaw::Suspect));
@@ -64,13 +68,15 @@ impl Backups {
                 is_decided = self.decide(partition).await;
             }
             let worked = self.host.now().saturating_since(begun);
-            // A failure may have waited for a timeout.
+            // Do not multiply the duration of a failed attempt, because it may have waited for a
+            // timeout.
             let factor = if is_decided { REST_FACTOR } else { 1 };
             sleep((worked * factor).clamp(REST.0, REST.1)).await;
         }
     }
 
-    /// Gets a verdict for the mismatches of `partition`. Returns false if that must be repeated.
+    /// Gets a verdict for the mismatches of `partition`. Returns false if the attempt must be
+    /// repeated.
     async fn decide(&self, partition: PartitionId) -> bool {
         let found = self.partitions.peek(partition, |local| {
             // A halted replica applies nothing, and its snapshot ends the suspicion.
@@ -88,7 +94,7 @@ impl Backups {
             .filter(|mismatch| !divergence.is_harmless(mismatch.trigger));
         let suspect = *unproven.next().unwrap_or(&mismatches[0]);
         let requested = self.request_verdict(partition, suspect).await;
-        // Also after an error, because the update queues the replica again.
+        // Run this update even after an error, because the update queues the replica again.
         let is_current = self.partitions.update(partition, |local| {
             let Ok((verdict, _)) = &requested else {
                 return false;
@@ -136,7 +142,7 @@ impl Backups {
         }
     }
 
-    /// Returns the verdict of the primary, and its node.
+    /// Returns the verdict of the primary, and the primary's id.
     async fn request_verdict(
         &self,
         partition: PartitionId,
@@ -182,7 +188,8 @@ impl Backups {
         }
     }
 
-    /// Starts to compare this primary with `follower`, or waits a moment for the result.
+    /// Starts to compare this primary with `follower`, unless that is already running, and waits
+    /// briefly for the result.
     pub(super) async fn verdict(
         self: &Arc<Self>,
         follower: RaftId,

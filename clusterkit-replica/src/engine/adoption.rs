@@ -1,8 +1,8 @@
-//! Keeps operations out of the log until the other nodes can apply them, so that an application can adopt request ids,
-//! further states and versions by a rolling upgrade.
+//! Keeps operations out of the log until the other nodes can apply them, so that an application can
+//! adopt request ids, further states and versions by a rolling upgrade.
 //!
-//! A node that was down meanwhile, or joins later, may still lack a state. It stops when it meets the data of that
-//! state: see `partitions::apply` and `partitions::install`.
+//! A node that was down meanwhile, or joins later, may still lack a state. It stops when it meets
+//! the data of that state: see `partitions::apply` and `partitions::install`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,10 +19,11 @@ use crate::net::queries::{Query, QueryReply};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The backoff before the members are asked again on behalf of a timer.
+/// The backoff before the members are asked again about a state that a timer needs.
 const TIMER_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The first command of each name waits so long for a member that may not know it.
+/// How long the first command of each name waits for a response from a member that may not know the
+/// command.
 const READER_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Engine {
@@ -42,13 +43,15 @@ impl Engine {
         })
     }
 
-    /// Lets a write to `state` pass.
+    /// Waits until a write to `state` is allowed: no restore is unfinished, and the state is
+    /// adopted.
     pub(crate) async fn admit_state(&self, state: usize) -> Result<(), Error> {
         self.host.pass_fence().await?;
         self.adopt(state).await
     }
 
-    /// Allows writes to `state` once all live members have it, or one of them has allowed them.
+    /// Allows writes to `state` once all live members have that state, or one member has already
+    /// allowed writes to it.
     pub(crate) async fn adopt(&self, state: usize) -> Result<(), Error> {
         match &self.machine.states[state] {
             state if state.is_used() => Ok(()),
@@ -68,8 +71,9 @@ impl Engine {
         }
     }
 
-    /// Fails if a live member says that it cannot read `entry`, at which its replicas would halt. Does nothing once `is_adopted`, which
-    /// it sets.
+    /// Fails if a live member reports that it cannot read `entry`, because that member's replicas
+    /// would halt at the entry. Sets `is_adopted` on success, and does nothing if it is already
+    /// set.
     pub(crate) async fn adopt_operation(
         &self,
         is_adopted: &AtomicBool,
@@ -99,7 +103,7 @@ impl Engine {
     }
 
     async fn ask_members(&self, state: &NamedState) -> Result<(), Error> {
-        // One write at a time asks, and the others need not if it succeeds.
+        // Only one write at a time asks the members. If it succeeds, the other writes need not ask.
         let alone = tokio::time::timeout(QUERY_TIMEOUT, self.adopting.lock()).await;
         let _alone = alone.ok();
         if state.is_used() {

@@ -1,7 +1,8 @@
 //! [`WriteBudget`]: limits the bytes of the operations in flight on one node.
 //!
-//! An operation stays in flight until all in-sync replicas have it. So that an unresponsive peer cannot exhaust the
-//! budget of other partitions, those that wait for one use a second budget. `lag` moves them between the two.
+//! An operation stays in flight until all in-sync replicas have it. Partitions that wait for an
+//! unresponsive peer use a second budget, so that such a peer cannot exhaust the budget of the
+//! other partitions. `lag` moves partitions between the two budgets.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ impl WriteBudget {
         Self(Arc::new(Semaphore::new(bytes)))
     }
 
-    /// Returns a permit for `bytes` if there is one at once: `offered`, if it belongs to this budget.
+    /// Returns a permit for `bytes` if one is available at once. Reuses `offered` if that permit
+    /// belongs to this budget.
     pub(super) fn try_acquire(
         &self,
         bytes: usize,
@@ -37,7 +39,8 @@ impl WriteBudget {
             .ok()
     }
 
-    /// Replaces a `permit` of another budget by one of this budget, if it has enough left. Returns the former permit.
+    /// Replaces a `permit` of another budget with a permit of this budget, if this budget has
+    /// enough left. Returns the former permit.
     pub(super) fn adopt(&self, permit: &mut OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
         if self.owns(permit) {
             return None;
@@ -55,7 +58,7 @@ impl WriteBudget {
     }
 }
 
-/// Returns what `op` counts.
+/// Returns the number of bytes that `op` is charged against the budget.
 pub(super) fn cost(op: &Encoded) -> usize {
     size_of::<Entry>() + op.bytes.len()
 }

@@ -1,8 +1,10 @@
-//! Sets all replicas aside at the start, if they are from another cluster, or from a history that the cluster has lost.
+//! Sets all replicas aside at the start, if they are from another cluster, or from a history that
+//! the cluster has lost.
 //!
-//! Two histories use the same positions for different entries, so `replication/discard.rs` cannot tell them apart. A
-//! replica of the lost one moves to epoch 0, which no primary has. Then no log continues it, and every other replica
-//! counts as newer, but it still serves a partition that has no other.
+//! Two histories use the same positions for different entries, so `replication/discard.rs` cannot
+//! tell them apart. A replica of the lost history moves to epoch 0, which no primary has. Then no
+//! log continues that replica, and every other replica counts as newer, but it still serves a
+//! partition that has no other replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +27,8 @@ use crate::replication::discard::Reason;
 use crate::store::StoreError;
 
 impl Engine {
-    /// Sets `replicas` aside if the WAL is from another cluster. After an error, the node must not run.
+    /// Sets `replicas` aside if the WAL is from another cluster. After an error, the node must not
+    /// run.
     pub(super) async fn set_other_cluster_aside(
         &self,
         disk: &Arc<Disk>,
@@ -67,7 +70,8 @@ impl Engine {
             let alarm = LocalFinding::alarm(AlarmKind::DataLoss, text, 0);
             self.host.handle().report("foreign data", [alarm]);
         }
-        // After the deletion, no restart would raise the alarm again.
+        // Wait until the alarm is committed, because no restart would raise it again after the data
+        // is deleted.
         self.host
             .handle()
             .alarm_committed(AlarmKind::DataLoss)
@@ -75,15 +79,17 @@ impl Engine {
         Ok(())
     }
 
-    /// Sets the replicas aside if the node has left a lost history, and has raised the alarm for it. Call it before any
-    /// peer or hook sees them. After an error, the node must not run.
+    /// Sets the replicas aside if the node has left a lost history, and has raised the alarm for
+    /// it. Call this before any peer or hook sees the replicas. After an error, the node must not
+    /// run.
     pub(super) async fn set_lost_history_aside(&self, disk: &Disk) -> Result<(), StoreError> {
         let directory = disk.directory();
         if directory.open(DIVERGED_FILE)?.is_none() {
             return Ok(());
         }
         for partition in self.partitions.ids() {
-            // Only a snapshot replaces a damaged replica anyway.
+            // An error for a damaged replica is ignored, because only a snapshot can replace that
+            // replica anyway.
             if let Err(error) = self.move_to_epoch_zero(partition).await
                 && !self.machine.is_damaged(partition)
             {

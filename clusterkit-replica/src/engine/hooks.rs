@@ -1,4 +1,5 @@
-//! Passes the changes of the cluster to the parts: new assignments, and the hooks for catch-up, deletion and handover.
+//! Passes the changes of the cluster to the parts of the engine: new assignments, and the hooks for
+//! catch-up, deletion and handover.
 
 use std::sync::{Arc, Weak};
 
@@ -26,7 +27,8 @@ use crate::replication::handlers::RequestHandler;
 impl Engine {
     /// Starts the node on which this engine runs.
     pub(super) async fn start_node(self: &Arc<Self>, options: Options) -> Result<(), StartError> {
-        // The engine owns the node. With a strong handle in the node, the store would never be dropped.
+        // The engine owns the node. With a strong handle in the node, the store would never be
+        // dropped.
         let engine = Arc::downgrade(self);
         let options = options
             .wrap_hooks(|application| ReplicationHooks {
@@ -55,7 +57,8 @@ impl Engine {
             self.backups
                 .report_restore(view.awaits_restore(), next.awaits_restore());
             self.partitions.update_changed(&view, &next);
-            // A follower that is about to stop must learn the commit index, or its next build would apply the last entries.
+            // A follower that is about to stop must learn the commit index, or its next build would
+            // apply the last entries.
             if next.has_stopping_node() {
                 self.partitions.tick_active(|_, _| ());
             }
@@ -64,7 +67,8 @@ impl Engine {
     }
 }
 
-/// Handles the partition changes of this node, and forwards every hook to the application's subscriber.
+/// Handles the partition changes of this node, and forwards every hook to the application's
+/// subscriber.
 struct ReplicationHooks {
     engine: Weak<Engine>,
     application: Arc<dyn Subscriber>,
@@ -82,7 +86,8 @@ impl ReplicationHooks {
                 engine.host.spawn("catch_up", catching_up);
             }
             ChangeStage::Cleanup | ChangeStage::Reverted => {
-                // If the primary cannot tell yet whether it has all writes, the replica is deleted later, as an orphan.
+                // If the primary cannot tell yet whether it has all writes, the replica is deleted
+                // later, as an orphan.
                 let discarding = engine
                     .replication
                     .discard(change.partition, Reason::MovedAway);
@@ -90,7 +95,8 @@ impl ReplicationHooks {
                     discarded.delete(|| true).await?;
                 }
             }
-            // Writes have ended before this call, but the followers may still lack those with `Ack::Primary`.
+            // Writes have ended before this call, but the followers may still lack the writes that
+            // used `Ack::Primary`.
             ChangeStage::Releasing => {
                 let replicated = partitions.wait_for(change.partition, WAIT_TIMEOUT, |local| {
                     (local.replica.is_fully_replicated() && !local.replica.needs_leaving_members())

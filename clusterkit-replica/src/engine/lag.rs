@@ -1,6 +1,8 @@
-//! Checks periodically how the replicas on other nodes keep up with the primaries on this one.
+//! Checks periodically how well the replicas on other nodes keep up with the primaries on this
+//! node.
 //!
-//! A partition that waits for an unresponsive peer is *stalled*: it uses a separate write budget (`budget`).
+//! A partition that waits for an unresponsive peer is *stalled*: it uses a separate write budget
+//! (`budget`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use clusterkit_core::detector::LocalHealth;
 use crate::engine::Engine;
 use crate::monitor::conditions::Onsets;
 
-/// The time between two checks. A peer that has not responded for as long counts as unresponsive.
+/// The time between two checks. A peer that has not responded for this long counts as unresponsive.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 impl Engine {
@@ -22,22 +24,24 @@ impl Engine {
         let mut published = BTreeMap::new();
         let mut health = LocalHealth::default();
         let mut onsets = Onsets::new();
-        // What all primaries together retain for a bypassed node that cannot keep up.
+        // The limit on the log bytes that all primaries together retain for a bypassed node that
+        // cannot keep up.
         let retained_max = self.machine.memory.share(Pool::Retained) / 2;
         loop {
             let counts_until = self.host.sleep_with_grace(INTERVAL, &mut health).await;
             let view = self.host.view();
             let mut unresponsive = self.peers.unresponsive_since();
             unresponsive.retain(|_, since| counts_until.saturating_since(*since) >= INTERVAL);
-            // Dropped at the end: writes that they wake must not take the second budget before all operations have
-            // moved.
+            // These permits are dropped at the end of the check: the writes that their release
+            // wakes must not take the stalled budget before all operations have moved to it.
             let mut released = Vec::new();
             let mut lags = BTreeMap::new();
             let mut retained = 0;
             let mut log_bytes = 0;
             for record in view.partitions() {
                 let mut required = record.in_sync().chain(record.joining());
-                // Below `min_in_sync`, the operations in flight wait for a replica that has left the ISR.
+                // Below `min_in_sync`, the operations in flight wait for a replica that has left
+                // the ISR.
                 let is_stalled = required.any(|node| unresponsive.contains_key(&node))
                     || record.is_below_min_in_sync();
                 self.partitions.try_peek(record.id(), |local| {

@@ -1,5 +1,5 @@
-//! Starts an engine: restores its stores from the WAL, starts the node, and spawns the tasks of all parts. Stops it on
-//! request, or when its storage fails.
+//! Starts an engine: restores its stores from the WAL, starts the node, and spawns the tasks of all
+//! parts. Stops it on request, or when its storage fails.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +34,8 @@ impl Engine {
         let path = directory.path();
         let storage_error = |source: StoreError| StartError::Storage { path, source };
         let partitions = (0..settings.partitions()).map(PartitionId);
-        // Before the node starts, which may bootstrap a cluster or replace a member.
+        // The WAL is opened before the node starts, because the start may bootstrap a cluster or
+        // replace a member.
         let opened = execution.run(move || {
             machine.rely_on_wal();
             let check = |op: &[u8]| {
@@ -289,7 +290,8 @@ impl Engine {
 
     /// Compacts the WAL, so that the next build of the application replays nothing.
     async fn compact_last(&self, disk: &Disk) {
-        // A compaction would wait for the commit of a quorum write.
+        // If a quorum write is applied but not committed yet, a compaction would wait for its
+        // commit.
         let is_settled = |partition| {
             let mut is_settled = true;
             self.partitions.try_peek(partition, |local| {

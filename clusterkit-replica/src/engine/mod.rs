@@ -1,10 +1,13 @@
 //! [`Engine`]: creates the parts of a node, connects them, and admits the application's writes.
 //!
-//! `lifecycle` starts and stops their tasks. `hooks` and `queries` pass events and messages to the part that they
-//! concern. `reads` is the read path, and `writes` the write path: `repeats` decides about writes that must happen once, `adoption` about those
-//! that other nodes may not know, and `budget` and `lag` about their memory.
+//! `lifecycle` starts and stops the tasks of the parts. `hooks` and `queries` pass events and
+//! messages to the part that they concern. `reads` is the read path, and `writes` is the write
+//! path. On the write path, `repeats` deduplicates writes that must happen once, `adoption` holds
+//! back writes that other nodes may not be able to apply, and `budget` and `lag` limit the memory
+//! of the writes in flight.
 //!
-//! This folder may use every part. Its own state is that of admission; any other state belongs in a part.
+//! This folder may use every part. It owns only the state for the admission of writes; any other
+//! state belongs in a part.
 
 mod adoption;
 mod budget;
@@ -51,7 +54,7 @@ pub(crate) struct Engine {
     responsive: WriteBudget,
     /// The write budget of the partitions that wait for an unresponsive peer.
     stalled: WriteBudget,
-    /// Held while other nodes are asked for a state.
+    /// Held while this node asks the other nodes whether they have a given application state.
     adopting: AsyncMutex<()>,
 }
 

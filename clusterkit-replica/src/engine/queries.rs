@@ -1,4 +1,5 @@
-//! Responds to the queries of other nodes, which `net::queries` defines, from the machine and the feeds.
+//! Responds to the queries of other nodes, which `net::queries` defines, from the machine and the
+//! feeds.
 
 use std::sync::Weak;
 

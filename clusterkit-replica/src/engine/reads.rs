@@ -22,14 +22,16 @@ pub enum Fresh {
     /// Sees every write that was acknowledged before the read. Only the primary can serve it.
     #[doc(alias = "linearizable")]
     Latest,
-    /// Bounded staleness: sees every write that was acknowledged this long ago. Every replica can serve it.
+    /// Bounded staleness: sees every write that was acknowledged this long ago. Every replica can
+    /// serve it.
     Within(Duration),
     /// Read-your-writes: sees the write that returned this position. Every replica can serve it.
     After(Position),
 }
 
 impl Engine {
-    /// Calls `view` in this task, once the stores have `partition` as recent as `fresh` requires.
+    /// Calls `view` in this task, once the stores' data of `partition` is as recent as `fresh`
+    /// requires.
     pub(crate) async fn read<T>(
         &self,
         partition: PartitionId,
@@ -54,7 +56,7 @@ impl Engine {
         self.count_read(partition, begun, found)
     }
 
-    /// As [`Self::read`], but on the pool for blocking work if a store may block.
+    /// Like [`Self::read`], but calls `view` on the pool for blocking work if a store may block.
     pub(crate) async fn read_blocking<T: Send + 'static>(
         &self,
         partition: PartitionId,
@@ -118,7 +120,8 @@ impl Engine {
         read
     }
 
-    /// Returns the position that a read on any replica needs, or `None` if only the primary can serve it.
+    /// Returns the position that a read on any replica needs, or `None` if only the primary can
+    /// serve it.
     async fn oldest_allowed(
         &self,
         partition: PartitionId,
@@ -145,7 +148,8 @@ impl Engine {
     ) -> Result<T, Error> {
         let attempt = self.host.attempt(self.host.now());
         let mut result = None;
-        // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
+        // `guard` checks the ownership again after the read: a node that was paused must not return
+        // stale data.
         let read = async |token: OwnershipToken| {
             let read = match self.partitions.read_barrier(partition, token.epoch()).await {
                 Ok(_) => reading.await,

@@ -1,7 +1,8 @@
-//! Recognises the repetition of a write by its request id, and finds the first answer. `machine::ids` remembers both.
+//! Recognises the repetition of a write by its request id, and finds the first answer.
+//! `machine::ids` remembers both.
 //!
-//! The primary decides before it appends, so the log never has a repetition. Its log has every write that may still be
-//! committed, so it misses none.
+//! The primary checks for a repetition before it appends, so the log never contains one. The
+//! primary's log has every write that may still be committed, so the check misses no repetition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +23,18 @@ use crate::net::queries::{Query, QueryReply};
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 
-/// How soon after its window an id is forgotten, if no later write does that.
+/// The longest time for which a request id outlives its window, if no later write evicts it sooner.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the log of a primary has of one client of typed calls. It spares each command of a batch a search of the log.
+/// A summary of the commands that one client of typed calls has in the primary's log. It avoids a
+/// search of the log for each command of a batch.
 pub(super) struct ClientLog {
     client: u64,
     /// The client waits for no command with a lower number.
     floor: u64,
-    /// No entry that is not applied yet has a higher number.
+    /// The highest number among the client's entries that are not applied yet.
     highest: u64,
 }
 
@@ -40,7 +42,7 @@ pub(super) struct ClientLog {
 #[derive(Clone, Copy)]
 enum First {
     Input(InputHash),
-    /// The hash of an entry from below feature level 13.
+    /// The hash of the log entry, for a write from before feature level 13.
     Entry(u64),
 }
 
@@ -65,8 +67,8 @@ impl Engine {
         log
     }
 
-    /// Returns the position of the first write with the id of `op`, or `None` if `op` may be appended. `known` is kept while the
-    /// replica stays locked.
+    /// Returns the position of the first write with the id of `op`, or `None` if `op` may be
+    /// appended. `known` is a cache that the caller keeps for as long as the replica stays locked.
     pub(super) fn find_first(
         &self,
         partition: PartitionId,
@@ -75,7 +77,7 @@ impl Engine {
         known: &mut Option<ClientLog>,
     ) -> Result<Option<Position>, Error> {
         let Some(id) = op.id else { return Ok(None) };
-        // The ids come with the snapshot.
+        // An incomplete replica lacks the request ids, which arrive with the snapshot.
         if !local.condition().is_complete() {
             return Err(Error::TooOld { partition });
         }
@@ -85,7 +87,8 @@ impl Engine {
             let [client, number] = id;
             known.take_if(|log| log.client != client);
             let log = known.get_or_insert_with(|| self.client_log(partition, local, client));
-            // A late copy of a command that may be applied and forgotten. Nobody waits for this error.
+            // This is a late duplicate of a command that may already be applied and forgotten.
+            // Nobody waits for this error.
             if number < log.floor {
                 let position = local.replica.last();
                 return Err(Error::RequestIdReused {
@@ -160,7 +163,8 @@ impl Engine {
         if is_repetition {
             Ok(())
         } else if !is_certain && self.may_have_other_encoding(partition, position, op) {
-            // A success could be for a write that never happens, and a refusal could make the caller repeat one that has.
+            // Reporting success could acknowledge a write that never happens, and a refusal could
+            // make the caller repeat a write that has already happened.
             Err(Error::Unknown {
                 partition,
                 position,
@@ -173,8 +177,8 @@ impl Engine {
         }
     }
 
-    /// Returns whether the write at `position` is from before the newest version of the state of `op`. Its build may have
-    /// made another operation of the same request.
+    /// Returns whether the write at `position` predates the newest version of the state of `op`.
+    /// The build that wrote it may have turned the same request into a different operation.
     fn may_have_other_encoding(
         &self,
         partition: PartitionId,
@@ -189,7 +193,8 @@ impl Engine {
         })
     }
 
-    /// Waits until the write with `id` at `position` is acknowledged, and returns its answer as a record.
+    /// Waits until the write with `id` at `position` is acknowledged, and returns its answer as a
+    /// record.
     pub(super) async fn first_answer(
         &self,
         partition: PartitionId,
@@ -226,7 +231,8 @@ impl Engine {
     /// Frees the memory of the ids whose window has ended.
     pub(super) async fn expire_ids(self: Arc<Self>) {
         self.machine.ids.expire(UnixMillis(0));
-        // A step is noticed only after a first reading. The store may keep ids, and this node may become its primary.
+        // A step of the clock is only noticed after a first reading, so take one now. The store may
+        // keep request ids itself, and this node may become its primary.
         while self.host.wall_and_lead().is_none() {
             tokio::time::sleep(EXPIRY_INTERVAL).await;
         }

@@ -1,7 +1,9 @@
-//! The application's writes on a primary: their admission control, and the wait for their acknowledgement.
+//! The application's writes on a primary: their admission control, and the wait for their
+//! acknowledgement.
 //!
-//! The unit is a batch of one partition. It takes one proof of ownership and one update of the replica, so its entries share a
-//! record of the WAL, a request to each follower, and a commit. Each operation still has its own position.
+//! The unit is a batch of one partition. It takes one proof of ownership and one update of the
+//! replica, so its entries share a record of the WAL, a request to each follower, and a commit.
+//! Each operation still has its own position.
 
 use std::pin::pin;
 use std::slice;
@@ -27,19 +29,21 @@ use crate::partitions::local::LocalPartition;
 use crate::persist::space::Admission;
 use crate::position::{Position, Written};
 
-/// The most of the write budget that one batch of a list takes, unless it has a single operation.
+/// The maximum write budget, in bytes, that one batch of a list of operations takes, unless the
+/// batch has a single operation.
 const LIST_BATCH_BYTES: usize = 1 << 20;
 
-/// What a repeated write gets in place of an answer: that of the first one, as a record.
+/// The encoded answer of the first write, which a repeated write gets in place of its own answer.
 pub(crate) struct FirstAnswer(pub(crate) Bytes);
 
-/// How a write has ended. With [`Ack::Primary`], its answer is `()`.
+/// The outcome of a write. With [`Ack::Primary`], its answer is `()`.
 pub(crate) type Outcome = Result<Written<AnyAnswer>, Error>;
 
-/// A result for each operation of a batch, or one error for all, of which none was written.
+/// A result for each operation of a batch, or one error for the whole batch, in which case no
+/// operation was written.
 pub(crate) type Batched<T> = Result<Vec<Result<T, Error>>, Error>;
 
-/// The position of a write, and the receiver of its answer. A repetition has none.
+/// The position of a write, and the receiver of its answer. A repeated write has no receiver.
 type Appended = (Position, Option<oneshot::Receiver<AnyAnswer>>);
 
 pub(crate) const fn not_primary(partition: PartitionId, error: GuardError) -> Error {
@@ -201,7 +205,7 @@ impl Engine {
         let appended = self.append(partition, epoch, ops, ack).await?;
         let mut timeout = pin!(tokio::time::sleep(WAIT_TIMEOUT));
         let mut outcomes = Vec::with_capacity(ops.len());
-        // From the last one on, so that the task is woken once.
+        // Wait for the operations in reverse order, so that the task is woken only once.
         for (op, appended) in ops.iter().zip(appended).rev() {
             let (position, answer) = match appended {
                 Ok(appended) => appended,
@@ -252,7 +256,8 @@ impl Engine {
         durable.await?.then(|| Box::new(()) as _)
     }
 
-    /// Appends `ops` as the primary of `epoch`. Waits for reconciliation, disk space and write budget.
+    /// Appends `ops` as the primary of `epoch`. Waits for reconciliation, disk space and write
+    /// budget.
     async fn append(
         &self,
         partition: PartitionId,
@@ -274,7 +279,8 @@ impl Engine {
         if matches!(appended, Err(Error::TooFewCopies { .. }))
             && self.host.view().slow_node().is_some()
         {
-            // Without the bypass, the slow replica would be in sync, and the write would wait for it too.
+            // Without the bypass, the slow replica would be in sync, and the write would wait for
+            // it too.
             let readmitted = self.partitions.wait_for(partition, WAIT_TIMEOUT, |_| {
                 let view = self.host.view();
                 let is_due = |record: PartitionView<'_>| {
@@ -297,7 +303,8 @@ impl Engine {
                         may_proceed.then_some(local.is_stalled)
                     });
                     let budget = self.budget(is_stalled.await == Some(true));
-                    // Only now, so that one full partition does not take the budget of the others.
+                    // The budget is acquired only after that wait, so that one full partition does
+                    // not take the budget of the others.
                     let reserved = budget.acquire(ops.iter().map(cost).sum()).await;
                     appended = self.try_append(partition, epoch, ops, ack, reserved);
                 }
@@ -314,8 +321,8 @@ impl Engine {
         appended
     }
 
-    /// Appends `ops` as the primary of `epoch`, without waiting. Without a permit in `reserved`, takes one from
-    /// the write budget.
+    /// Appends `ops` as the primary of `epoch`, without waiting. Without a permit in `reserved`,
+    /// takes one from the write budget.
     fn try_append(
         &self,
         partition: PartitionId,
@@ -367,7 +374,8 @@ impl Engine {
             return Err(Error::Damaged { partition });
         }
         local.check_may_lead()?;
-        // The setting of the cluster only shortens the wait: it never demands a larger ISR.
+        // The cluster's acknowledgement setting only shortens the wait: it never demands a larger
+        // ISR.
         let waits_as = match ack.unwrap_or(Ack::All) {
             Ack::Primary if local.replica.is_held_back() => Ack::All,
             ack => ack,
@@ -400,7 +408,8 @@ impl Engine {
                 appended.push(Err(Error::Diverging { reason }));
                 continue;
             }
-            // Only now, because a repetition needs no room. Nothing was appended before.
+            // Room is reserved only now, because a repeated write needs none. If that fails,
+            // nothing of this batch has been appended yet.
             let (permit, takes_only_deletes) = match &mut admitted {
                 Some(admitted) => admitted,
                 None => admitted.insert(self.make_room(
@@ -424,8 +433,9 @@ impl Engine {
         Ok(appended)
     }
 
-    /// Admits `ops`, which `need` so many replicas. Returns their share of the write budget, and whether the disks have room only for
-    /// the deletes among them.
+    /// Reserves disk space and write budget for `ops`. `need` is the number of in-sync replicas
+    /// that they require. Returns their share of the write budget, and whether the disks have room
+    /// only for the deletes among them.
     fn make_room(
         &self,
         partition: PartitionId,
@@ -500,7 +510,7 @@ impl Engine {
         result
     }
 
-    /// Admits the operations of timers as it does other writes.
+    /// Appends the operations of due timers, with the same admission control as for other writes.
     pub(super) async fn submit_timers(self: Arc<Self>) {
         let firing = self
             .partitions

@@ -1,10 +1,12 @@
 //! Bookmarks: texts of bounded length that stand for a cursor, for headers and URLs.
 //!
-//! A cursor with thousands of independent positions cannot be compressed that far. So the cluster keeps a recent cursor,
-//! the *base*, and the bookmark has its key and the positions that differ. When those no longer fit, the cursor becomes
-//! the next base. The subscribers of a node read at the same ticks, so they mostly share their bases.
+//! A cursor with thousands of independent positions cannot be compressed to such a length. So the
+//! cluster keeps a recent cursor, the *base*, and the bookmark contains the key of the base and the
+//! positions that differ from it. When those positions no longer fit, the cursor becomes the next
+//! base. The subscribers of a node read at the same ticks, so they mostly share their bases.
 //!
-//! The replicas of one partition, its *home*, keep a base. It is in no log, so that reading a feed writes no data.
+//! Each base is kept by the replicas of one partition, which is called its *home*. A base is not in
+//! any log, so that reading a feed writes no data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,16 +27,16 @@ use crate::machine::bases::{BaseKey, CHAIN_MAX, Segment};
 use crate::net::queries::{Query, QueryReply};
 use crate::store::PAGE_BYTES;
 
-/// The smallest limit for the length. It has room for a key and a few positions.
+/// The lower bound of a bookmark's length limit. It has room for a key and a few positions.
 const LENGTH_MIN: usize = 64;
 
-/// A position takes more than so many characters.
+/// A lower bound: each position takes more than this many characters in a bookmark.
 const POSITION_MIN_CHARS: usize = 2;
 
 /// How many decoded bases a node offers to its subscribers.
 const RECENT_MAX: usize = 8;
 
-/// A chain is evicted as a whole, so an older one gets no further base.
+/// A chain that is older than this gets no further base, because a chain is evicted as a whole.
 const CHAIN_AGE_MAX_MS: u64 = 60_000;
 
 /// How long a slow disk may delay a bookmark.
@@ -50,7 +52,7 @@ fn holders(topology: &Topology, home: PartitionId) -> impl Iterator<Item = &Node
 }
 
 impl Feeds {
-    /// Returns a bookmark of `cursor`. `base` is that of the subscriber's last one.
+    /// Returns a bookmark of `cursor`. `base` is the base of the subscriber's previous bookmark.
     pub(super) async fn bookmark(
         &self,
         cursor: &Cursor,
@@ -63,7 +65,8 @@ impl Feeds {
                 return Ok(text);
             }
         }
-        // Every event repeats the differences, so they get only a part of the room.
+        // Every event repeats the positions that differ from the base, so they get only a part of
+        // the allowed length.
         let max_len = LENGTH_MIN.max(max_len / 4);
         let relative_to = |base: &Base| {
             let changed = cursor.changed_since(&base.cursor, max_len / POSITION_MIN_CHARS)?;
@@ -79,7 +82,8 @@ impl Feeds {
         }
         let mut partition = base.as_ref().map_or(PartitionId(0), |base| base.key.home);
         let rebasing = async {
-            // Held during the replication, so that other subscribers wait for this base and create none of their own.
+            // Held during the replication, so that other subscribers wait for this base and create
+            // none of their own.
             let mut recent = self.recent_bases.lock().await;
             loop {
                 for shared in recent.iter() {
@@ -111,7 +115,8 @@ impl Feeds {
         text.ok_or(Error::TooOld { partition })
     }
 
-    /// Returns the segment that stores `cursor`: in the chain of `last` while that is short and young, and otherwise in a new one.
+    /// Returns the segment that stores `cursor`. It extends the chain of `last` while that chain is
+    /// short and young, and otherwise begins a new chain.
     fn next_segment(&self, cursor: &Cursor, last: Option<&Base>) -> Arc<Segment> {
         let bases = &self.machine.bases;
         let node = self.host.node();
@@ -149,7 +154,8 @@ impl Feeds {
         Arc::new(Segment { key, parent, text })
     }
 
-    /// Sends `segment` to its holders. Returns whether another node has its chain, or this one is enough.
+    /// Sends `segment` to its holders. Returns whether another node now has the segment's chain, or
+    /// the copy on this node is enough.
     async fn replicate_base(&self, segment: &Arc<Segment>) -> bool {
         let topology = self.host.node().topology();
         let home = segment.key.home;
@@ -161,9 +167,10 @@ impl Feeds {
                 .await
         };
         let sending = join_all(self.other_holders(home).into_iter().map(send));
-        // In this order, because `send` needs the segment in memory.
+        // `keep_bases` is polled first, because `send` needs the segment in memory.
         let (_, kept) = tokio::join!(biased; self.keep_bases(vec![Arc::clone(segment)]), sending);
-        // Below `min_in_sync`, an eligible replica may take over without ever hearing from this node.
+        // Below `min_in_sync`, an eligible replica may take over without ever hearing from this
+        // node.
         let may_be_alone = self
             .host
             .view()
@@ -191,7 +198,7 @@ impl Feeds {
         Some(matches!(reply, QueryReply::Kept(true)))
     }
 
-    /// Stores `segments`. Returns whether this node has the whole chain of the last one.
+    /// Stores `segments`. Returns whether this node has the whole chain of the last segment.
     pub(crate) async fn keep_bases(&self, mut segments: Vec<Arc<Segment>>) -> bool {
         let last = segments.last().map(|segment| segment.key);
         segments.retain(|segment| self.machine.bases.insert(segment));
@@ -276,7 +283,8 @@ impl Feeds {
             if supplied == all {
                 changed.await;
             } else {
-                // Once a holder that was starting is in sync, this node may be stopped at once.
+                // Retry soon: once a holder that was starting is in sync, this node may be stopped
+                // at once.
                 let _ = timeout(RETRY_BACKOFF, changed).await;
             }
         }

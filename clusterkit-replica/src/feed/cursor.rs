@@ -1,4 +1,5 @@
-//! [`Cursor`]: where a subscriber stands in each partition, and its text. [`Bookmark`] is the text that `bookmarks` makes.
+//! [`Cursor`]: a subscriber's position in each partition, and its text encoding. [`Bookmark`] is
+//! the text that `bookmarks` creates.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,24 +15,27 @@ use crate::position::Position;
 
 const VERSION: u8 = 1;
 
-/// The longest text, in bytes: more than 65,536 partitions need.
+/// The maximum length of a cursor's text, in bytes. It is more than a cursor with 65,536 partitions
+/// needs.
 const TEXT_MAX_BYTES: usize = 2 << 20;
 
-/// A position in each of some partitions. A [`Feed`](super::Feed) continues after them, on any node of the cluster.
+/// A set of partitions, with a position in each. A [`Feed`](super::Feed) continues after these
+/// positions, on any node of the cluster.
 ///
-/// Store it as text: [`Display`](fmt::Display) writes it and [`FromStr`] reads it. The text is safe in URLs and
-/// headers, and has 3 to 8 characters for each partition. The default has no partition.
+/// Store it as text: [`Display`](fmt::Display) writes it and [`FromStr`] reads it. The text is safe
+/// in URLs and headers, and has 3 to 8 characters for each partition. The default has no partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[doc(alias("offset", "resume token"))]
 pub struct Cursor {
-    /// The hash of the cluster's id. 0: the application has chosen the positions.
+    /// The hash of the cluster's id, or 0 if the application has chosen the positions.
     pub(super) cluster: u64,
     /// Ordered by partition.
     pub(super) positions: Vec<(PartitionId, Position)>,
 }
 
 impl Cursor {
-    /// Lets `partition` continue after `position`. [`Position::START`] is before its first operation.
+    /// Lets `partition` continue after `position`. [`Position::START`] is before its first
+    /// operation.
     pub fn set(&mut self, partition: PartitionId, position: Position) {
         match self.index(partition) {
             Ok(index) => self.positions[index].1 = position,
@@ -45,7 +49,8 @@ impl Cursor {
         Some(self.positions[self.index(partition).ok()?].1)
     }
 
-    /// Returns the positions that differ from those of `base`. `None`: more than `max` do, or the partitions differ.
+    /// Returns the positions that differ from those in `base`. Returns `None` if more than `max`
+    /// positions differ, or if the two cursors have different partitions.
     pub(super) fn changed_since(&self, base: &Self, max: usize) -> Option<Self> {
         let mut changed = Self::default();
         for (own, other) in self.positions.iter().zip(&base.positions) {
@@ -59,7 +64,7 @@ impl Cursor {
         (self.positions.len() == base.positions.len()).then_some(changed)
     }
 
-    /// Takes over the positions of `changed`.
+    /// Overwrites the positions of this cursor with those that `changed` has.
     pub(super) fn update(&mut self, changed: &Self) {
         for &(partition, position) in &changed.positions {
             self.set(partition, position);
@@ -146,10 +151,12 @@ pub(super) struct Base {
     pub(super) cursor: Cursor,
 }
 
-/// A cursor, relative to a base that the cluster keeps. Its text is the key of the base, a dot, and the text of `changed`.
+/// A cursor, relative to a base that the cluster keeps. Its text is the key of the base, a dot, and
+/// the text of `changed`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Bookmark {
-    /// `None`: `changed` is the whole cursor, and the whole text.
+    /// The key of the base. With `None`, `changed` is the whole cursor, and the bookmark's text is
+    /// just the text of that cursor.
     pub(super) base: Option<BaseKey>,
     pub(super) changed: Cursor,
 }

@@ -1,8 +1,10 @@
-//! The change feed: the committed operations of a state, in order and without gaps. The manual's page "The change feed" has an example.
+//! The change feed: the committed operations of a state, in order and without gaps. The manual's
+//! page "The change feed" has an example.
 //!
-//! [`ReplicaBuilder::feed`](crate::states::ReplicaBuilder::feed) makes the nodes keep a history. [`Replica::cursor`]
-//! returns the current position in all partitions, and [`Replica::feed`] continues after a [`Cursor`], on any node.
-//! Subscribers pull from the history, so a slow one delays nothing: it gets [`Error::CursorExpired`].
+//! [`ReplicaBuilder::feed`](crate::states::ReplicaBuilder::feed) makes the nodes keep a history.
+//! [`Replica::cursor`] returns the current position in all partitions, and [`Replica::feed`]
+//! continues after a [`Cursor`], on any node. Subscribers pull from the history, so a slow one
+//! delays nothing: it gets [`Error::CursorExpired`].
 //!
 //! [`Replica::cursor`]: crate::Replica::cursor
 //! [`Replica::feed`]: crate::Replica::feed
@@ -38,16 +40,18 @@ const FETCHES_MAX: usize = 8;
 /// The pause before a node that has not responded is asked again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Owns what the subscribers of a node share, so that their number does not multiply its connections.
+/// Owns what the subscribers of a node share, so that their number does not multiply its
+/// connections.
 ///
-/// This folder changes no log and no store. It uses the histories and the bases of the machine, and those of peers by queries.
+/// This folder changes no log and no store. It reads the histories and the bases of the local
+/// machine directly, and gets the histories and bases of peers through queries.
 pub(crate) struct Feeds {
     machine: Arc<Machine>,
     disk: Option<Arc<Disk>>,
     host: Arc<Host>,
     peers: Arc<Peers>,
     partitions: Arc<Partitions>,
-    /// Each subscriber has a clone.
+    /// Counts the subscribers: each of them holds a clone.
     subscribers: Arc<()>,
     fetches: Semaphore,
     watches: Mutex<BTreeMap<(RaftId, usize), Arc<Watch>>>,
@@ -85,11 +89,12 @@ impl Feeds {
     }
 }
 
-/// The history of one state on another node. One subscriber at a time waits there, for all of them.
+/// A watch on the history of one state on another node. Only one subscriber at a time polls that
+/// node, on behalf of all subscribers.
 #[derive(Default)]
 struct Watch {
-    /// Its version in the last response.
+    /// The version of the history in the last response.
     version: AsyncMutex<u64>,
-    /// How often it has changed, or could not be asked.
+    /// The number of times that the history has changed, or that the query has failed.
     changes: AtomicU64,
 }

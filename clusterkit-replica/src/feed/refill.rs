@@ -1,5 +1,6 @@
-//! Refills the histories from other replicas after a start. After a crash, the WAL has little from before its last
-//! compaction, so nodes that crash one after the other would otherwise lose the history together.
+//! Refills the histories from other replicas after a start. After a crash, the WAL has little
+//! history from before its last compaction, so without a refill, nodes that crash one after the
+//! other would all lose that history.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ impl Feeds {
         }
     }
 
-    /// Fetches the older changes of `state` that `node` has. Returns false if it is live and has not responded.
+    /// Fetches the older changes of `state` that `node` has. Returns false if it is live and has
+    /// not responded.
     async fn refill_from(&self, node: RaftId, state: &NamedState) -> bool {
         let view = self.host.view();
         let Some(history) = state.history.as_ref().filter(|_| view.is_live(node)) else {

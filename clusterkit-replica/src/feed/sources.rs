@@ -1,5 +1,6 @@
-//! Where a subscriber gets the changes of each partition: from the replica on this node, and otherwise from the
-//! primary. If that one's history starts too late, the other in-sync replicas are asked.
+//! Where a subscriber gets the changes of each partition: from the replica on this node, and
+//! otherwise from the primary. If the history of that source starts too late, the other in-sync
+//! replicas are asked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The result of asking for every partition once.
 #[derive(Default)]
 pub(super) struct Round {
-    /// For each partition with news: the position that it has reached, and the operations up to there.
+    /// For each partition that has advanced: the position that it has reached, and the operations
+    /// up to that position.
     pub(super) changes: Vec<(PartitionId, Position, Vec<Arc<Record>>)>,
     pub(super) expired: Option<PartitionId>,
     /// A partition that no replica could serve now.
@@ -34,7 +36,8 @@ pub(super) struct Round {
     pub(super) seen: Seen,
 }
 
-/// How far things had changed before a round.
+/// The change counters of the cluster view, the local history and the remote histories, as they
+/// were before a round.
 #[derive(Default)]
 pub(super) struct Seen {
     view: u64,
@@ -66,14 +69,16 @@ impl Feeds {
         history.expect("invariant: a feed is opened only for a state with a history")
     }
 
-    /// Asks for each partition, until a replica serves it or all have been asked.
+    /// Requests the changes of each partition from one replica after another, until a replica
+    /// serves them or all replicas have been asked.
     pub(super) async fn fetch_round(&self, state: usize, wanted: Vec<Wanted>) -> Round {
         let view = self.host.view();
         let me = view.me();
         let mut round = Round::default();
         round.seen.view = view.version();
         round.seen.local = self.own_history(state).version();
-        // The partitions that are left, each with the number of replicas that have evicted its position.
+        // The partitions that are left, each with the number of replicas that have evicted its
+        // position.
         let mut left: Vec<(Wanted, usize)> =
             wanted.into_iter().map(|request| (request, 0)).collect();
         for rank in 0.. {
@@ -123,7 +128,7 @@ impl Feeds {
         round
     }
 
-    /// Asks `node`, or for `None` this one.
+    /// Fetches the `wanted` changes from `node`, or from this node if `node` is `None`.
     async fn fetch(
         &self,
         node: Option<RaftId>,
@@ -152,7 +157,8 @@ impl Feeds {
                 .iter()
                 .filter_map(|request| Some((request.0, request.1?))),
         );
-        // Below `min_in_sync`, no-op entries are committed on one disk. Its loss must not invalidate a cursor.
+        // Below `min_in_sync`, no-op entries are committed on a single disk. The loss of that disk
+        // must not invalidate a cursor.
         let is_replicated = |partition| {
             let mut is_replicated = false;
             self.partitions.try_peek(partition, |local| {
@@ -185,7 +191,8 @@ impl Feeds {
                 });
             });
             let ends = ends.filter(|_| self.host.node().ownership(partition).is_ok());
-            // An owner keeps its token until it learns of its successor, whose log may already have the position.
+            // An owner keeps its token until it learns of its successor, whose log may already have
+            // the position.
             let is_known = |after: Position| after.epoch <= self.host.node().topology().epoch();
             let verdict = match (after, ends) {
                 (None, Some((applied, _))) => Found::Changes(applied, Vec::new()),
@@ -197,13 +204,14 @@ impl Feeds {
         (found, has_more)
     }
 
-    /// Waits a while until the version of `history` is not `seen`, and returns it.
+    /// Waits, with a timeout, until the version of `history` differs from `seen`. Returns the
+    /// current version.
     pub(crate) async fn await_change(history: &History, seen: u64) -> u64 {
         let _ = tokio::time::timeout(WATCH_TIMEOUT, history.changed(seen)).await;
         history.version()
     }
 
-    /// Waits until another round may find more than the one that has `seen` this.
+    /// Waits until a new round may find more than the round that recorded `seen`.
     pub(super) async fn await_news(&self, state: usize, seen: &Seen) {
         let remote = seen.remote.iter().map(async |(node, changes)| {
             let watch = self.watch(*node, state);

@@ -1,4 +1,5 @@
-//! [`Feed`]: one subscription, which fetches changes in rounds and decodes them. `sources` runs a round.
+//! [`Feed`]: one subscription, which fetches changes in rounds and decodes them. `sources` runs a
+//! round.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,10 +23,12 @@ use crate::host::WAIT_TIMEOUT;
 use crate::machine::history::Record;
 use crate::position::Position;
 
-/// The time between two rounds of a subscriber that keeps up. Under load, it thus gets changes in batches.
+/// The time between two rounds of a subscriber that keeps up. Under load, it thus gets changes in
+/// batches.
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A node with more subscribers gives each one fewer rounds: about so many in an interval for all of them together.
+/// The approximate number of rounds that all subscribers of a node together run in one interval.
+/// With more subscribers, each one gets fewer rounds.
 const ROUNDS_MAX: usize = 4;
 const INTERVALS_MAX: u32 = 10;
 
@@ -35,13 +38,13 @@ const INTERVALS_MAX: u32 = 10;
 pub struct ChangeEvent<Op, Answer> {
     /// Its partition.
     pub partition: PartitionId,
-    /// Its position there.
+    /// Its position in the log of that partition.
     pub position: Position,
     /// See [`Write::time`](crate::Write::time).
     pub time: UnixMillis,
     /// The operation.
     pub op: Op,
-    /// What `apply` has returned. `None`: it has panicked.
+    /// The value that `apply` returned, or `None` if `apply` panicked.
     pub answer: Option<Answer>,
 }
 
@@ -63,8 +66,8 @@ where
     Op: DeserializeOwned + Send + Sync + 'static,
     Answer: DeserializeOwned + Send + Sync + 'static,
 {
-    /// Returns only the changes for which `keeps` is true, among those of earlier filters. That is faster than
-    /// skipping the others after [`Self::next`].
+    /// Restricts the feed to the changes for which `keeps` is true, in addition to any earlier
+    /// filters. That is faster than skipping the other changes after [`Self::next`].
     #[must_use]
     pub fn filter(
         mut self,
@@ -81,7 +84,7 @@ where
                     .and_then(|decoded| decoded.downcast_ref())
                 {
                     Some(change) => keeps(change),
-                    // `next` reports the error.
+                    // A change that cannot be decoded is kept, so that `next` reports the error.
                     None => decode(partition, record).map_or(true, |change| keeps(&change)),
                 }
         };
@@ -92,12 +95,13 @@ where
         self
     }
 
-    /// Waits for the next change. Returns `None` once this node has stopped. A partition that cannot be reached is
-    /// waited for, while the others continue.
+    /// Waits for the next change. Returns `None` once this node has stopped. A partition that
+    /// cannot be reached is waited for, while the others continue.
     ///
     /// # Errors
-    /// [`Error::CursorExpired`] when the subscriber has fallen behind the history, or the cluster was restored.
-    /// [`Error::Store`] when this build cannot decode the change. The feed does not pass either.
+    /// [`Error::CursorExpired`] when the subscriber has fallen behind the history, or the cluster
+    /// was restored. [`Error::Store`] when this build cannot decode the change. The feed does not
+    /// advance past either error.
     ///
     /// # Cancel safety
     /// Dropping the future loses no change.
@@ -123,14 +127,17 @@ where
         &self.subscriber.cursor
     }
 
-    /// Returns a text for [`Self::cursor`] that fits into a header or a URL, however many partitions there are.
-    /// [`Replica::resolve_bookmark`](crate::Replica::resolve_bookmark) reads it on any node.
+    /// Returns a text for [`Self::cursor`] that fits into a header or a URL, however many
+    /// partitions there are. [`Replica::resolve_bookmark`](crate::Replica::resolve_bookmark) reads
+    /// it on any node.
     ///
-    /// The text has at most `max_len` characters, or 64 if that is more. It is the cursor's own text if that fits.
-    /// Otherwise it refers to a cursor that the cluster keeps in bounded memory.
+    /// The text has at most `max_len` characters; a `max_len` below 64 counts as 64. It is the
+    /// cursor's own text if that fits. Otherwise it refers to a cursor that the cluster keeps in
+    /// bounded memory.
     ///
     /// # Errors
-    /// [`Error::TooOld`] when that cursor could not be replicated within 5 s, or before this node stopped.
+    /// [`Error::TooOld`] when the cursor that the text refers to could not be replicated within 5
+    /// s, or before this node stopped.
     ///
     /// # Cancel safety
     /// Dropping the future does not move the cursor.
@@ -181,16 +188,18 @@ struct Subscriber {
     all: Arc<()>,
     state: usize,
     cursor: Cursor,
-    /// What the last bookmark refers to.
+    /// The base that the last bookmark refers to.
     base: Option<Arc<Base>>,
     keeps: Option<Filter>,
-    /// The changes that the last round has found, and the positions after all of them.
+    /// The changes that the last round has found. `reached` has the positions after all of them.
     ready: VecDeque<(PartitionId, Arc<Record>)>,
     reached: Vec<(PartitionId, Position)>,
     expired: Option<PartitionId>,
-    /// When the next round may begin, and the news that it waits for.
+    /// The earliest time of the next round, and the change counters of which one must advance
+    /// before it.
     next_round: (Instant, Option<Seen>),
-    /// Where the next round begins, so that no partition starves behind a busy one.
+    /// The index of the partition with which the next round begins, so that no partition starves
+    /// behind a busy one.
     turn: usize,
 }
 
@@ -236,7 +245,8 @@ impl Subscriber {
             seen,
         } = round;
         self.turn = (self.turn + changes.len()) % self.cursor.positions.len();
-        // By reference: dropping each record at once is a memory barrier, and the cache misses of the filter would not overlap.
+        // Iterate by reference: dropping each record immediately would be a memory barrier, so the
+        // cache misses of the filter would not overlap.
         for &(partition, position, ref records) in &changes {
             self.reached.push((partition, position));
             let keeps = self.keeps.as_deref();
@@ -246,7 +256,8 @@ impl Subscriber {
             self.ready
                 .extend(kept.map(|record| (partition, Arc::clone(record))));
         }
-        // The sort is stable, and the time of a partition never decreases.
+        // The order within each partition is kept: the sort is stable, and the time of a partition
+        // never decreases.
         self.ready
             .make_contiguous()
             .sort_by_cached_key(|entry| entry.1.time);
@@ -265,7 +276,8 @@ impl Subscriber {
     }
 }
 
-/// Returns the next multiple of `interval`. Subscribers that read together find the same records in the CPU's cache.
+/// Returns the next multiple of `interval`. Subscribers that read together find the same records in
+/// the CPU's cache.
 fn next_tick(now: Instant, interval: Duration) -> Instant {
     let interval = u64::try_from(interval.as_nanos())
         .unwrap_or(u64::MAX)
@@ -313,7 +325,8 @@ impl Feeds {
         }
     }
 
-    /// Refuses a position from an epoch that the cluster has not reached. Every replica would take itself to be behind it.
+    /// Refuses a position from an epoch that the cluster has not reached. Otherwise every replica
+    /// would consider itself to be behind that position.
     async fn check_epochs(&self, cursor: &Cursor) -> Result<(), Error> {
         let node = self.host.node();
         let ahead = || {

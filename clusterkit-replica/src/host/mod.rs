@@ -1,8 +1,11 @@
-//! [`Host`]: the node on which the replicas run, with its view of the cluster, its clock, its tasks and its metrics.
+//! [`Host`]: the node on which the replicas run, with its view of the cluster, its clock, its tasks
+//! and its metrics.
 //!
-//! The other parts reach the node through [`Host::node`] and [`Host::handle`]. Only `view` reads the cluster state.
+//! The other parts reach the node through [`Host::node`] and [`Host::handle`]. Only `view` reads
+//! the cluster state.
 //!
-//! The node needs the handlers of the other parts to start, so they exist first, and `engine` attaches it later.
+//! The node needs the handlers of the other parts in order to start. So those parts are created
+//! first, and `engine` attaches the node later.
 
 mod steps;
 pub(crate) mod view;
@@ -30,10 +33,12 @@ use crate::metrics::Metrics;
 
 pub(crate) const STOPPED: &str = "the replica has stopped";
 
-/// The node leaves this file in its directory if the stores are from a history that the cluster has lost.
+/// The node leaves this file in its directory if the stores are from a history that the cluster has
+/// lost.
 pub(crate) const DIVERGED_FILE: &str = NodeHandle::DIVERGED_FILE;
 
-/// The timeout of a read. A write waits as long for write budget, and then again for its acknowledgement.
+/// The timeout of a read. A write waits up to this long for write budget, and then as long again
+/// for its acknowledgement.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Host {
@@ -59,12 +64,12 @@ impl Host {
         })
     }
 
-    /// Takes the `node` that has just started.
+    /// Attaches the `node` that has just started.
     pub(crate) fn attach(&self, node: ClusterKit) {
         let _ = self.handle.set(NodeHandle::new(node));
     }
 
-    /// Ends [`Self::started`], so that hooks and handlers use the replicas.
+    /// Lets [`Self::started`] return, so that hooks and handlers begin to use the replicas.
     pub(crate) fn open(&self) {
         self.is_open.send_replace(true);
     }
@@ -77,7 +82,7 @@ impl Host {
         self.node()
     }
 
-    /// Returns the node. For work that begins after its start.
+    /// Returns the node. Only work that begins after the node has started may call this.
     pub(crate) fn node(&self) -> &ClusterKit {
         self.handle().node()
     }
@@ -139,8 +144,9 @@ impl Host {
         self.node().now()
     }
 
-    /// Sleeps for `period`, and returns the time up to which the silence of a peer counts: the current time, less the
-    /// grace for the scheduling delay of the node, or of the calling task, which `health` tracks.
+    /// Sleeps for `period`, and returns the time up to which a peer's silence is measured. That is
+    /// the current time minus a grace period for scheduling delay: either the delay of the node, or
+    /// the delay of the calling task, which `health` tracks.
     pub(crate) async fn sleep_with_grace(
         &self,
         period: Duration,
@@ -174,7 +180,8 @@ impl Host {
         self.wait_until(|view| !view.awaits_restore()).await;
     }
 
-    /// Lets a request of the application pass. It waits a while, because this node learns late that a restore has ended.
+    /// Fails an application request while a restore is in progress. It waits a while first, because
+    /// this node learns late that a restore has ended.
     pub(crate) async fn pass_fence(&self) -> Result<(), Error> {
         if !self.awaits_restore() {
             return Ok(());
@@ -189,7 +196,8 @@ impl Host {
         attempt
     }
 
-    /// Ends `attempt`. A client that has asked the wrong node, or for something invalid, is no failure of the cluster.
+    /// Ends `attempt`. A request that was sent to the wrong node, or is invalid, does not count as
+    /// a failure of the cluster.
     pub(crate) fn conclude(&self, mut attempt: Attempt<'_>, error: Option<&Error>) {
         match error {
             Some(error @ Error::NotPrimary { partition, .. })
@@ -204,7 +212,8 @@ impl Host {
         }
     }
 
-    /// Returns the time of the cluster with its recent steps, once the node has checked its clock.
+    /// Returns the time of the cluster, and the effect of its recent forward steps. Returns `None`
+    /// until the node has checked its clock.
     pub(crate) fn wall_and_lead(&self) -> Option<(UnixMillis, Lead)> {
         let mut steps = self.steps.lock().unwrap_or_else(PoisonError::into_inner);
         let wall = self.handle().checked_wall()?;

@@ -1,11 +1,13 @@
-//! [`Steps`]: the recent forward steps of the cluster's time, which must not shorten the window of a request id.
+//! [`Steps`]: the recent forward steps of the cluster's time, which must not shorten the window of
+//! a request id.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use clusterkit::cluster::{Instant, UnixMillis};
 
-/// A smaller difference between the wall clock and the monotonic clock is drift.
+/// The threshold for a step. A smaller difference between the progress of the wall clock and of the
+/// monotonic clock counts as drift.
 const STEP_MIN: Duration = Duration::from_secs(1);
 
 /// Notices steps between two readings of the clocks, and remembers each for one window.
@@ -19,14 +21,14 @@ pub(super) struct Steps {
 /// The effect of the recent steps.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lead {
-    /// By how much they have moved the time forward.
+    /// The total amount by which the steps have moved the time forward.
     pub(crate) by: Duration,
-    /// When the oldest one is forgotten.
+    /// The time at which the oldest step is forgotten.
     pub(crate) until: UnixMillis,
 }
 
 impl Steps {
-    /// Takes a reading of both clocks.
+    /// Records a reading of both clocks, and returns the effect of the recent steps.
     pub(super) fn lead(&mut self, wall: UnixMillis, now: Instant, window: Duration) -> Lead {
         if let Some((then, at)) = self.last.replace((wall, now)) {
             let step = wall.saturating_since(then + now.saturating_since(at));
@@ -44,7 +46,7 @@ impl Steps {
 }
 
 impl Lead {
-    /// Returns when to look again at a timer that forgets request ids at `due`.
+    /// Returns when to recheck a timer that is set to forget request ids at `due`.
     pub(crate) fn postpone(self, due: UnixMillis) -> UnixMillis {
         due.max((due + self.by).min(self.until))
     }

@@ -1,5 +1,5 @@
-//! [`ClusterView`] and [`PartitionView`]: what the replicas may know about the cluster. No other file of this crate reads
-//! the cluster state.
+//! [`ClusterView`] and [`PartitionView`]: what the replicas may know about the cluster. No other
+//! file of this crate reads the cluster state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +72,8 @@ impl<'a> ClusterView<'a> {
         })
     }
 
-    /// Returns the partitions whose record is no longer shared with `earlier`, and whether each one differs.
+    /// Returns the partitions whose record is no longer shared with `earlier`, and whether each one
+    /// differs.
     pub(crate) fn touched_since(&self, earlier: &Self) -> Vec<(PartitionId, bool)> {
         let touched = self
             .state()
@@ -86,7 +87,7 @@ impl<'a> ClusterView<'a> {
         self.state().node_by_id(self.node.node_id().as_str())
     }
 
-    /// Returns the id of this node, if this view has the start of this process.
+    /// Returns the id of this node, if this view already knows the current incarnation of the node.
     pub(crate) fn me(&self) -> Option<RaftId> {
         let me = self.own_record()?;
         (me.incarnation == self.node.incarnation()).then_some(me.raft_id)
@@ -201,7 +202,7 @@ impl<'a> ClusterView<'a> {
         self.state().config().hash.algorithm.reduction()
     }
 
-    /// Returns the version that the cluster uses of each state that has one.
+    /// Returns, for each state that has a version, the version that the cluster uses.
     pub(crate) fn state_versions(&self) -> &BTreeMap<String, u32> {
         self.state().application_versions()
     }
@@ -211,7 +212,8 @@ impl<'a> ClusterView<'a> {
         self.state().newest_versions().remove(name).unwrap_or(0)
     }
 
-    /// Returns when an operator last asked to take timestamps back to the present.
+    /// Returns when an operator last asked to reset the timestamps of the partitions to the current
+    /// time.
     pub(crate) fn time_reset_at(&self) -> Option<UnixMillis> {
         self.state().time_reset_at()
     }
@@ -221,7 +223,7 @@ impl<'a> ClusterView<'a> {
         self.state().data(RESTORE_KEY).is_some()
     }
 
-    /// Returns the run of that restore which may replace partitions.
+    /// Returns the run of the unfinished restore that is allowed to replace partitions.
     pub(crate) fn restore_run(&self) -> Option<u64> {
         RestoreMarker::of(self.state()).map(|marker| marker.run)
     }
@@ -315,7 +317,8 @@ impl<'a> PartitionView<'a> {
         self.record.involves(node)
     }
 
-    /// Returns whether `node` is in sync, and has not reported that its replica has stopped applying entries.
+    /// Returns whether `node` is in sync, and has not reported that its replica has stopped
+    /// applying entries.
     pub(crate) fn is_applied_on(self, node: RaftId) -> bool {
         self.is_in_sync(node) && !self.is_halted(node)
     }
@@ -374,12 +377,13 @@ impl<'a> PartitionView<'a> {
         self.record.has_lost_data(node)
     }
 
-    /// Returns whether the cluster still counts on the replica of `node`, even if that is down.
+    /// Returns whether the cluster still counts on the replica of `node`: the node may be down, but
+    /// is not evicted.
     pub(crate) fn counts_on(self, node: RaftId) -> bool {
         self.cluster.node(node).is_some_and(|node| !node.evicted)
     }
 
-    /// Returns whether a member is behind that could catch up from a log, without a snapshot.
+    /// Returns whether a member is behind, but could catch up from a log without a snapshot.
     pub(crate) fn awaits_member(self) -> bool {
         let has_log = |node| {
             self.counts_on(node)
@@ -399,7 +403,7 @@ impl<'a> PartitionView<'a> {
         })
     }
 
-    /// Returns whether other nodes serve the partition, and it has no use for a replica on this one.
+    /// Returns whether other nodes serve the partition, and it needs no replica on this node.
     pub(crate) fn has_moved_away(self) -> bool {
         // A view from before the start of this process may be older than the data on its disk.
         let me = self.cluster.me();
@@ -413,13 +417,14 @@ impl<'a> PartitionView<'a> {
             .is_some_and(|me| self.record.leaving().contains(&me))
     }
 
-    /// Returns whether an in-sync replica is on a node that its platform is about to end.
+    /// Returns whether an in-sync replica is on a node that its platform is about to terminate.
     pub(crate) fn has_deadline(self) -> bool {
         clusterkit_core::planted!(DeadlineIsPaced => return false);
         self.in_sync().any(|node| self.cluster.has_deadline(node))
     }
 
-    /// Returns whether the ISR has as many replicas that stay as the cluster wants, so that a further one is no repair.
+    /// Returns whether the ISR has the planned number of replicas on live nodes that are not about
+    /// to be terminated. Adding a further replica is then not a repair.
     pub(crate) fn is_fully_replicated(self) -> bool {
         self.in_sync()
             .filter(|node| self.cluster.is_live(*node) && !self.cluster.has_deadline(*node))

@@ -1,7 +1,8 @@
-//! [`Holdback`]: delays the grant of a lock that is free in the replicated state, while a guard may still hold it.
+//! [`Holdback`]: delays the grant of a lock that is free in the replicated state, while a guard may
+//! still hold it.
 //!
-//! The state forgets locks when data is lost or restored, and expires them early when the time of the whole cluster steps
-//! forward. All waits here are on the monotonic clock.
+//! The state forgets locks when data is lost or restored, and expires them early when the time of
+//! the whole cluster steps forward. All waits here are on the monotonic clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,19 +19,20 @@ pub(super) struct Holdback {
     promises: BTreeMap<String, Promise>,
     /// The number of promises at which the expired ones are dropped.
     sweeps_at: usize,
-    /// When this node first met each loss, and how old it was then.
+    /// For each data loss: when this node first saw it, and how old the loss was at that time.
     losses: BTreeMap<Epoch, (Instant, Duration)>,
 }
 
 pub(super) struct Promise {
     pub(super) token: u64,
-    /// Under another primary, the lock may have been released.
+    /// The epoch of the grant or renewal. Under another primary, the lock may have been released.
     pub(super) epoch: Epoch,
     pub(super) until: Instant,
     pub(super) is_released: bool,
 }
 
-/// Returns when the state of `partition` may last have gone back to an earlier one.
+/// Returns the last time at which the state of `partition` may have been rolled back to an earlier
+/// state.
 pub(super) fn last_rewind(host: &Host, partition: PartitionId) -> Option<UnixMillis> {
     let view = host.view();
     let losses = [
@@ -63,7 +65,8 @@ impl Holdback {
         }
     }
 
-    /// Returns for how long the free lock `name` must not be granted to a caller that asks for `ttl`.
+    /// Returns for how long the free lock `name` must not be granted to a caller that asks for
+    /// `ttl`.
     pub(super) fn left(
         &mut self,
         host: &Host,

@@ -1,5 +1,6 @@
-//! Locks for the clients of a cluster, each with a time to live and a fencing token. The manual's page "Locks" has the
-//! guarantees and the HTTP API; `clusterkit_client::lock` and the Python client have guards that renew them.
+//! Locks for the clients of a cluster, each with a time to live and a fencing token. The manual's
+//! page "Locks" has the guarantees and the HTTP API; `clusterkit_client::lock` and the Python
+//! client have guards that renew them.
 //!
 //! [`ReplicaBuilder::locks`] adds their state to a node, and [`routes`] serves it.
 
@@ -42,7 +43,8 @@ const NAME: &str = "locks";
 const TEXT_MAX_BYTES: usize = 1_024;
 const TTL_MS: RangeInclusive<u64> = 100..=24 * 3_600_000;
 
-/// A forwarded request must get its response within 30 s.
+/// The allowed range of `wait_ms`. It is limited because a forwarded request must get its response
+/// within 30 s.
 const WAIT_MS: RangeInclusive<u64> = 0..=20_000;
 
 const OUTLIVES_GRACE: &str = "a lock has a longer time to live than CLUSTERKIT_LOCK_GRACE_MS, so \
@@ -64,7 +66,8 @@ impl Service {
     }
 }
 
-/// A request for a lock. It leaves its queue when it is dropped, so also when its client disconnects.
+/// A request for a lock. It leaves its queue when it is dropped, so also when its client
+/// disconnects.
 struct Waiter<'a> {
     service: &'a Service,
     ticket: Ticket,
@@ -87,8 +90,9 @@ impl<S: Store> ReplicaBuilder<S> {
     }
 }
 
-/// Returns the routes `/locks/acquire`, `/locks/renew` and `/locks/release`. They find the owner of a lock themselves,
-/// so merge them into the application's router after its own `OwnerLayer`. The cluster port must serve them.
+/// Returns the routes `/locks/acquire`, `/locks/renew` and `/locks/release`. They find the owner of
+/// a lock themselves, so merge them into the application's router after its own `OwnerLayer`. The
+/// cluster port must serve them.
 ///
 /// # Errors
 /// [`Error::NotConfigured`] when the node was built without [`ReplicaBuilder::locks`].
@@ -115,10 +119,11 @@ pub fn routes<S: Store, T: Clone + Send + Sync + 'static>(
         .with_state(Arc::new(service)))
 }
 
-/// Refuses a waiter that would take the connection slot which a renewal needs: on the owner, and on a forwarding node.
+/// Refuses a waiter that would take a connection slot which a renewal needs. This applies both on
+/// the owner and on a forwarding node.
 async fn limit_waiters(State(node): State<ClusterKit>, request: Request, next: Next) -> Response {
     let waits = matches!(number(request.uri(), "wait_ms", WAIT_MS, None), Ok(1..));
-    // A server of the application has no such slots.
+    // The application's own server has no such connection slots.
     let caller = request.extensions().get::<Caller>().filter(|_| waits);
     match caller.map(|caller| node.admit_waiting(caller)).transpose() {
         Ok(_permit) => next.run(request).await,
@@ -153,7 +158,8 @@ async fn acquire(
     let mut has_written = false;
     let mut has_place = true;
     loop {
-        // Before the read, which then sees the grant to the previous waiter.
+        // The turn is checked before the read, so that the read sees the grant to the previous
+        // waiter.
         let now = cluster.now();
         let turn = service.queues().turn(&waiter.ticket, now, deadline);
         let find = |locks: &Locks| {
@@ -196,7 +202,7 @@ async fn acquire(
         }
         tokio::select! {
             biased;
-            // A handover waits for this request.
+            // Return at once, because a handover waits for this request.
             () = key.releasing() => return Ok(refusal(held_back)),
             woken = waiter.ticket.woken.changed() => has_place = woken.is_ok(),
             Some(_) = async { Some(end?.changed().await) } => {}
@@ -261,7 +267,7 @@ async fn write(
             }
             Some(now + ttl)
         }
-        // Before the write, which wakes the first waiter.
+        // The promise is released before the write, because the write wakes the first waiter.
         Action::Release { token } => {
             service.holdback().release(name, token);
             // The state may have lost the grant, so that only the promise held the waiter back.

@@ -1,7 +1,7 @@
 //! [`Queues`]: the waiters of each lock, in the order in which they began to wait.
 //!
-//! A queue only decides who may write next, so exclusion does not depend on it, and it is not replicated. A new primary
-//! restores the order from the time that each client says it has waited.
+//! A queue only decides who may write next, so exclusion does not depend on it, and it is not
+//! replicated. A new primary restores the order from the time that each client says it has waited.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +9,12 @@ use std::time::Duration;
 use clusterkit::cluster::Instant;
 use tokio::sync::watch;
 
-/// How long a free lock waits for a waiter between two of its requests. A waiter that has given up costs this delay.
+/// How long a free lock stays reserved for a waiter that is between two of its requests. A waiter
+/// that has given up delays the others by this time.
 const TURN_KEPT: Duration = Duration::from_millis(250);
 
-/// How long a waiter without a request keeps its place at least, while others may pass it.
+/// The minimum time for which a waiter without a pending request keeps its place. Other waiters may
+/// overtake it meanwhile.
 const PLACE_KEPT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -33,14 +35,16 @@ struct Queue {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    /// When the wait began, in nanoseconds of the monotonic clock. That may be before the start of this process.
+    /// When the wait began, in nanoseconds of the monotonic clock. That may be before the start of
+    /// this process.
     since: i128,
     arrival: u64,
 }
 
 struct Place {
     rank: Rank,
-    /// A retry may overlap with the request that it repeats.
+    /// The number of pending requests. There can be several, because a retry may overlap with the
+    /// request that it repeats.
     requests: usize,
     left_at: Instant,
     wake: watch::Sender<()>,
@@ -50,12 +54,14 @@ struct Place {
 pub(super) struct Ticket {
     name: String,
     rank: Rank,
-    /// Changes when the request should look at the lock again. Closes when another request has given up the place.
+    /// Changes when the request should look at the lock again. Closes when another request has
+    /// given up the place.
     pub(super) woken: watch::Receiver<()>,
 }
 
 impl Queues {
-    /// Adds a request of `holder`, which has waited for `waited_ms` before. A holder that has a place returns to it.
+    /// Adds a request of `holder`, which has waited for `waited_ms` before. A holder that has a
+    /// place returns to it.
     pub(super) fn join(
         &mut self,
         name: &str,
@@ -87,11 +93,11 @@ impl Queues {
         }
     }
 
-    /// Returns `None` unless `ticket` is the first request of its queue. Otherwise returns for how long the lock is
-    /// still reserved for earlier waiters, which are between two requests.
+    /// Returns `None` unless `ticket` is the first request of its queue. Otherwise returns for how
+    /// long the lock is still reserved for earlier waiters, which are between two requests.
     ///
-    /// That may be past the `deadline` of the request, because a free lock is not refused for the sake of a waiter that
-    /// may never return.
+    /// The reservation may end after the `deadline` of the request, because a free lock is not
+    /// refused for the sake of a waiter that may never return.
     pub(super) fn turn(
         &mut self,
         ticket: &Ticket,
@@ -102,14 +108,15 @@ impl Queues {
         let (_, reserved) = queue
             .first(now)
             .filter(|(first, _)| first.rank == ticket.rank)?;
-        // In an overload, further waiters would give up during each delay, and cause the next one.
+        // After a waiter has lost its turn, no request waits past its deadline. In an overload,
+        // further waiters would otherwise give up during each delay, and so cause the next delay.
         if queue.passed_at.is_some_and(|at| now < at + PLACE_KEPT) {
             return Some(reserved.min(deadline.saturating_since(now)));
         }
         Some(reserved)
     }
 
-    /// Ends the request of `ticket`, and wakes the next one if it was the first.
+    /// Ends the request of `ticket`. If it was the first in its queue, wakes the next request.
     pub(super) fn leave(&mut self, ticket: &Ticket, keeps_place: bool, now: Instant) {
         let Some(queue) = self.by_name.get_mut(&ticket.name) else {
             return;
@@ -164,7 +171,8 @@ impl Queues {
 }
 
 impl Queue {
-    /// Returns the first place with a request, and for how long the places before it keep their turn.
+    /// Returns the first place with a request, and for how long the places before it keep their
+    /// turn.
     fn first(&mut self, now: Instant) -> Option<(&Place, Duration)> {
         let mut first = None;
         let mut reserved = Duration::ZERO;

@@ -19,10 +19,11 @@ pub(super) struct Locks {
     grants: BTreeMap<String, Grant>,
     expiries: Timers<String>,
     last_token: u64,
-    /// When each lock that a new primary has extended is released, unless its holder renews it.
+    /// For each lock that a new primary has extended: the time at which it is released, unless its
+    /// holder renews it.
     ///
-    /// Release 0.1.3 drops this field, so replicas may differ in it. It only chooses timers, and must never change the
-    /// effect of an operation.
+    /// Release 0.1.3 drops this field, so replicas may differ in it. It only chooses timers, and
+    /// must never change the effect of an operation.
     #[serde(default, skip_serializing_if = "is_empty")]
     deadlines: Timers<String>,
 }
@@ -44,7 +45,7 @@ struct Grant {
     holder: String,
     token: u64,
     ttl_ms: u64,
-    /// The epoch of the primary by whose clock it expires.
+    /// The epoch of the primary by whose clock the grant expires.
     epoch: Epoch,
     /// Wakes the first waiter on this node.
     #[serde(skip)]
@@ -60,18 +61,21 @@ pub(super) enum Action {
     Expire,
 }
 
-/// What a lock is to a caller that wants it.
+/// The status of a lock, as seen by a caller that wants to acquire it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Free,
     Own,
     Taken,
-    /// It was taken at a time in the future. After a reset of the time, an attempt to acquire it corrects its expiry.
+    /// The lock was taken with a timestamp in the future. After a reset of the time, an attempt to
+    /// acquire the lock corrects its expiry.
     TakenInFuture,
 }
 
 impl Locks {
-    /// The state may have gone back at `rewound`. An older grant is then nobody's own: a later one may have had a higher token.
+    /// Returns the status of the lock `name` for `holder`. The state may have been rolled back at
+    /// `rewound`. A grant from before that time does not count as the holder's own, because a later
+    /// grant may have had a higher token.
     pub(super) fn standing(
         &self,
         name: &str,
@@ -79,7 +83,7 @@ impl Locks {
         now: UnixMillis,
         rewound: Option<UnixMillis>,
     ) -> Standing {
-        // A reset of the time leaves such a moment in the future.
+        // Ignore a rollback time in the future, which a reset of the time leaves behind.
         let rewound = rewound.filter(|at| *at <= now + AHEAD_MAX);
         let is_current = |grant: &Grant| rewound.is_none_or(|at| first_token(at) <= grant.token);
         match self.grants.get(name) {
@@ -104,7 +108,8 @@ impl Locks {
     }
 }
 
-/// With the time, tokens also rise after a restore from a backup. They stay exact in JSON.
+/// Returns the lowest token for a grant at `time`. Because tokens derive from the time, they also
+/// rise after a restore from a backup. They are small enough to stay exact in JSON.
 const fn first_token(time: UnixMillis) -> u64 {
     time.0.saturating_mul(1_000)
 }
@@ -117,7 +122,7 @@ impl Grant {
 
 impl State for Locks {
     type Op = (String, Action);
-    /// The token, unless the lock has another one.
+    /// The fencing token, or `None` if the caller does not hold the lock.
     type Answer = Option<u64>;
 
     fn apply(&mut self, write: Write<Self::Op>) -> Option<u64> {
@@ -154,7 +159,8 @@ impl State for Locks {
             // The clock of this primary may be ahead of the one that set the expiry.
             (Action::Expire, Some(grant)) if grant.epoch != epoch => {
                 let expiry = grant.expiry(write.time);
-                // The last renewal was before this entry, so the holder has given up by then on every valid clock.
+                // The last renewal was before this entry, so by this deadline the holder has given
+                // up the lock according to every valid clock.
                 let deadline = expiry + AHEAD_MAX;
                 if self
                     .deadlines
@@ -281,7 +287,8 @@ mod tests {
         assert!(apply(locks, 2, 9_100, acquire("bob")).is_some());
     }
 
-    /// Fires each timer on a new primary that has started from a snapshot. Returns when the lock ends.
+    /// Fires each timer on a new primary that has started from a snapshot. Returns when the lock
+    /// ends.
     fn end_under_changing_primaries(mut locks: Locks) -> UnixMillis {
         for epoch in 10..100 {
             locks = codec::decode("state", &codec::encode("state", &locks).unwrap()).unwrap();

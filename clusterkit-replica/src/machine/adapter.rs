@@ -1,5 +1,5 @@
-//! [`Adapter`]: makes an application's [`Store`] an [`AnyStore`], whose operations are bytes, and records its calls for
-//! the watchdog.
+//! [`Adapter`]: makes an application's [`Store`] an [`AnyStore`], whose operations are bytes, and
+//! records its calls for the watchdog.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,8 @@ use crate::store::buffer::WriteBuffer;
 use crate::store::internals::{self, StoreInternals};
 use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field, scratch};
 
-/// The most timers of a state that fire in one commit. Other writes of the partition wait behind them.
+/// The most timers of a state that fire in one commit. Other writes of the partition wait behind
+/// them.
 const TIMER_BATCH_MAX: usize = 128;
 
 /// The operation of a timer.
@@ -40,8 +41,9 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     /// Returns the variants of its operations, if these are an enum.
     fn variants(&self) -> &'static [&'static str];
     fn type_name(&self) -> &'static str;
-    /// Decodes an operation. With the `removed` fields, this build must ignore no other one and change no value, and
-    /// the flag tells whether this build would write it with other fields.
+    /// Decodes an operation. If `removed` is given, it fails when this build would ignore a field
+    /// that is not in that list, or would change a value. The returned flag then tells whether this
+    /// build would write the operation with different fields.
     fn read(
         &self,
         record: &[u8],
@@ -91,7 +93,8 @@ pub(crate) enum Unreadable {
     Other(String),
 }
 
-/// A store has applied all operations of a batch before `position`, and none after it. Only its replica must halt.
+/// The error for an entry that a store has rejected. The store has applied all operations of the
+/// batch before `position`, and none after it. Only the affected replica must halt.
 #[derive(Debug, thiserror::Error)]
 #[error("the store has failed to apply entry {position}")]
 pub(crate) struct Rejected {
@@ -108,7 +111,8 @@ pub(crate) struct Adapter<S: Store> {
     calls: Arc<Calls>,
     encode_answer: Option<EncodeAnswer<S::Answer>>,
     variants: &'static [&'static str],
-    /// The last change of each partition in this process, if the store may be durable. `None`: it was cleared.
+    /// The position of the last change that this process made to each partition, if the store may
+    /// be durable. `None` means that the partition was cleared.
     last: Mutex<BTreeMap<PartitionId, Option<Position>>>,
 }
 
@@ -133,7 +137,8 @@ impl<S: Store> Adapter<S> {
         read: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
         let _call = self.calls.begin("Store::view");
-        // Under the lock of the store, because an operation may have failed since the read was admitted.
+        // Check for torn data under the lock of the store, because an operation may have failed
+        // since the read was admitted.
         let rollback = self.store.internals().rollback();
         let is_torn = || rollback.is_some_and(|rollback| rollback.is_torn(partition));
         let found = self
@@ -143,7 +148,8 @@ impl<S: Store> Adapter<S> {
         found.ok_or(Error::TooOld { partition })
     }
 
-    /// Returns `value`, unless the store has reported a [failure](Store::failure) and may have made it up.
+    /// Returns `value`, unless the store has reported a [failure](Store::failure), in which case
+    /// the value may be a placeholder.
     fn checked<T>(&self, value: T) -> Result<T, StoreError> {
         self.store
             .failure()
@@ -160,7 +166,7 @@ impl<S: Store> Adapter<S> {
         }
     }
 
-    /// Returns the record of `op`, which is known to be readable.
+    /// Encodes `op` as a record, and checks that the record can be decoded again.
     pub(crate) fn encode(op: &S::Op) -> Result<Vec<u8>, StoreError> {
         let read_back = |record: &[u8]| {
             Self::decode(record, Some(&[]))
@@ -231,7 +237,7 @@ impl<S: Store> Adapter<S> {
         due.answer = due.writer.is_some().then(|| Box::new(answer) as _);
     }
 
-    /// Converts the data, if `due` asks for that.
+    /// Converts the data to a new version, if `due` is an upgrade entry.
     fn upgrade(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError> {
         let Action::Upgrade(to) = due.action else {
             return Ok(());
@@ -249,10 +255,12 @@ impl<S: Store> Adapter<S> {
         Ok(())
     }
 
-    /// Runs `apply` for the entries of `batch`. An error becomes [`Rejected`] if it is known which entry has caused it.
+    /// Runs `apply` for the entries of `batch`. An error becomes [`Rejected`] if it is known which
+    /// entry has caused it.
     ///
-    /// That takes a store that shows by its position that it has undone the batch, which is then applied one by one. Any other
-    /// store stops its node, and gets these entries one by one after the restart.
+    /// Finding that entry requires a store whose position shows that it has undone the batch. The
+    /// entries are then applied one by one. Any other store stops its node, and gets these entries
+    /// one by one after the restart.
     fn isolate(
         &self,
         partition: PartitionId,
@@ -270,7 +278,7 @@ impl<S: Store> Adapter<S> {
             let Err(source) = apply(batch) else {
                 return Ok(());
             };
-            // The error of a store with a buffer may be that of a flush.
+            // If the store has a write buffer, the error may come from a flush instead of an entry.
             let is_sound = self.store.failure().is_none()
                 && self.store.write_buffer().is_none()
                 && !self.store.damaged().contains(&partition);
@@ -300,7 +308,8 @@ impl<S: Store> Adapter<S> {
         })
     }
 
-    /// Returns whether the store has nothing from `position` on, and still has its `last` change in this process.
+    /// Returns whether the store has no entry at or after `position`, and still has `last`, the
+    /// last change that this process made.
     fn is_before(
         &self,
         partition: PartitionId,
@@ -339,7 +348,8 @@ impl<S: Store> Adapter<S> {
         Ok(())
     }
 
-    /// Calls the store's `method` for timers. After a panic, it has none.
+    /// Calls `method`, one of the store's timer methods. If it panics, the store counts as having
+    /// no timers.
     fn ask_timers<T: Default>(
         &self,
         partition: PartitionId,
@@ -426,7 +436,8 @@ impl<S: Store> AnyStore for Adapter<S> {
         Ok(())
     }
 
-    // No request waits for a flush, so the watchdog does not time it. If it hangs, the buffer fills and `apply_batch` hangs.
+    // No request waits for a flush, so the watchdog does not time it. If it hangs, the buffer fills
+    // and `apply_batch` hangs.
     fn write_buffer(&self) -> Option<&dyn WriteBuffer> {
         self.store.write_buffer()
     }

@@ -1,7 +1,8 @@
-//! [`Bases`]: the cursors that bookmarks refer to, in bounded memory. `feed::bookmarks` creates and replicates them, and
-//! `persist::bases` has their file.
+//! [`Bases`]: the cursors that bookmarks refer to, in bounded memory. `feed::bookmarks` creates and
+//! replicates them, and `persist::bases` has their file.
 //!
-//! A base is stored as a chain of segments: a whole cursor, and then the positions that have changed since.
+//! A base is stored as a chain of segments: a whole cursor, and then the positions that have
+//! changed since.
 
 use clusterkit_core::collections::CollectTree as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +74,8 @@ impl Bases {
         self.max_bytes
     }
 
-    /// Returns whether `segment` is new.
+    /// Adds `segment`, and evicts the oldest segments above the memory limit. Returns whether
+    /// `segment` is new.
     pub(crate) fn insert(&self, segment: &Arc<Segment>) -> bool {
         let mut inner = self.inner();
         if inner.segments.contains_key(&segment.key) {
@@ -89,7 +91,8 @@ impl Bases {
         true
     }
 
-    /// Returns the segments from the whole cursor to `key`, unless one is missing.
+    /// Returns the chain of segments from the one with the whole cursor to the one with `key`, or
+    /// `None` if a segment is missing.
     pub(crate) fn chain(&self, key: BaseKey) -> Option<Vec<Arc<Segment>>> {
         let segments = &self.inner().segments;
         let ancestors = successors(segments.get(&key), |child| segments.get(&child.parent?));
@@ -98,7 +101,8 @@ impl Bases {
         chain.first()?.parent.is_none().then_some(chain)
     }
 
-    /// Returns the stamp for a new chain. It is the highest one even if another node's clock is ahead of `wall_ms`.
+    /// Returns the stamp for a new chain. It is the highest one even if another node's clock is
+    /// ahead of `wall_ms`.
     pub(crate) fn next_stamp(&self, wall_ms: u64) -> u64 {
         let newest = self.inner().segments.keys().next_back().copied();
         wall_ms.max(newest.map_or(0, |key| key.stamp.saturating_add(1)))

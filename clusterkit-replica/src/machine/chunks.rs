@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use crate::store::{PAGE_BYTES, Snapshot, StoreError};
 
-/// Cuts a snapshot into chunks of at most [`PAGE_BYTES`]. It reads one page ahead, and no more. Its methods block.
+/// Cuts a snapshot into chunks of at most [`PAGE_BYTES`]. It reads one page ahead, and no more. Its
+/// methods block.
 pub(crate) struct Chunks {
     snapshot: Box<dyn Snapshot>,
     /// What is left of the current page. `None` after the last one.
@@ -28,7 +29,7 @@ impl Chunks {
         self.page.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Returns the next chunk. After an error, the snapshot is of no use.
+    /// Returns the next chunk. After an error, the snapshot must not be used any further.
     pub(crate) fn next_chunk(&mut self) -> Result<Chunk, StoreError> {
         let (bytes, ends_page) = match &mut self.page {
             Some(page) => (page.split_to(page.len().min(PAGE_BYTES)), page.is_empty()),

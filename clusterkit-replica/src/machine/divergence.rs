@@ -1,5 +1,6 @@
-//! [`Divergence`]: what this node has learned about the operations that make replicas differ. `protocol::checks` raises the
-//! suspicions, `backup::verdict` decides them, and `backup::refusals` shares the refused calls with the cluster.
+//! [`Divergence`]: what this node has learned about the operations that make replicas differ.
+//! `protocol::checks` raises the suspicions, `backup::verdict` decides them, and `backup::refusals`
+//! shares the refused calls with the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,16 +13,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::checks::{OpKind, Trigger};
 
-/// A call is refused when it has made the replicas on one node differ so often. One accident may hit two partitions.
+/// A call is refused once it has made the replicas on one node diverge this many times. A single
+/// accident may affect two partitions.
 const STRIKES_MAX: u32 = 3;
 
-/// For how many operations after a divergence the states are hashed eagerly, so that the next one shows its cause.
+/// The number of operations after a divergence for which the states are hashed eagerly, so that the
+/// next divergence shows its cause.
 const EAGER_OPERATIONS: u64 = 10_000;
 
-/// The pause after the first repair of a replica, which doubles with each further one, and the longest pause.
+/// The backoff after the first repair of a replica, and the maximum backoff. It doubles with each
+/// further repair.
 const REPAIR_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 
-/// An [`OpKind`] as all builds know it.
+/// An [`OpKind`] identified by names, which are the same in all builds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OpName {
     pub(crate) state: String,
@@ -33,21 +37,21 @@ pub(crate) struct Divergence {
     /// See `Options::check_every_write`.
     pub(crate) checks_every_write: bool,
     eager_operations: AtomicU64,
-    /// Spares the lock while no call is refused.
+    /// Whether any call is refused. It avoids locking `known` in the usual case that none is.
     has_refusals: AtomicBool,
     known: Mutex<Known>,
 }
 
 #[derive(Default)]
 struct Known {
-    /// For each trigger with a verdict, whether the states were equal the last time.
+    /// For each trigger with a verdict, whether the states were equal at its last verdict.
     harmless: BTreeMap<Trigger, bool>,
     strikes: BTreeMap<OpKind, u32>,
     /// The refused operations, each with the reason.
     refused: BTreeMap<OpKind, String>,
     /// The typed calls that this node has served.
     calls: BTreeMap<OpKind, &'static str>,
-    /// When each replica was last repaired, and the pause after that.
+    /// When each replica was last repaired, and the backoff before its next repair.
     repairs: BTreeMap<PartitionId, (Instant, Duration)>,
 }
 
@@ -72,8 +76,9 @@ impl Divergence {
             .store(EAGER_OPERATIONS, Ordering::Relaxed);
     }
 
-    /// Other fields in an answer count as harmless before their first verdict. Otherwise a right program would get an alarm if
-    /// its primary failed during a rollout, just before that verdict.
+    /// Returns whether the last verdict on `trigger` found the states equal. An answer with
+    /// different fields counts as harmless until its first verdict. Otherwise a correct application
+    /// would get an alarm if its primary failed during a rollout, just before that verdict.
     pub(crate) fn is_harmless(&self, trigger: Trigger) -> bool {
         let known = self.known().harmless.get(&trigger).copied();
         known.unwrap_or(matches!(trigger, Trigger::Shape(_)))
@@ -92,7 +97,8 @@ impl Divergence {
         self.checks_every_write || *strikes >= STRIKES_MAX
     }
 
-    /// Takes the refusals of the cluster. An operation that is allowed again begins without strikes.
+    /// Replaces the refused operations with the cluster's current list. An operation that is
+    /// allowed again begins without strikes.
     pub(crate) fn set_refused(&self, refused: BTreeMap<OpKind, String>) {
         let known = &mut *self.known();
         known
@@ -120,7 +126,8 @@ impl Divergence {
         self.known().calls.get(&kind).copied()
     }
 
-    /// Returns whether the replica of `partition` may fetch a snapshot at `now`, and counts that as a repair.
+    /// Returns whether the replica of `partition` may fetch a snapshot at `now`, and counts that as
+    /// a repair.
     pub(crate) fn may_repair(&self, partition: PartitionId, now: Instant) -> bool {
         let (shortest, longest) = REPAIR_BACKOFF;
         let repairs = &mut self.known().repairs;

@@ -1,5 +1,6 @@
-//! [`Drift`]: the replicas whose store may have other bytes than its peers for the same data, because it has applied
-//! operations with the fields of another build. `backup::align` makes them equal again.
+//! [`Drift`]: the replicas whose store may encode the same data differently from its peers, because
+//! it has applied operations with the fields of another build. `backup::align` makes the stores
+//! equal again.
 
 use clusterkit_core::collections::CollectTree as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,8 @@ use tokio::sync::watch;
 #[derive(Default)]
 pub(crate) struct Drift {
     marks: Mutex<Marks>,
-    /// Notifies of a change of the marked partitions, or of the one that is being aligned.
+    /// Notifies when the set of marked partitions changes, or when another partition is being
+    /// aligned.
     pub(crate) changed: watch::Sender<()>,
 }
 
@@ -57,7 +59,8 @@ impl Drift {
         self.clear_until(partition, u64::MAX);
     }
 
-    /// Clears the mark of `partition`, unless it is later than `number`, which is from [`Self::get`].
+    /// Clears the mark of `partition`, unless it has been marked again since [`Self::get`] returned
+    /// `number`.
     pub(crate) fn clear_until(&self, partition: PartitionId, number: u64) {
         let mut marks = self.marks();
         if marks

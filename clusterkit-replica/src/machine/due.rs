@@ -20,7 +20,7 @@ pub(crate) type AnyAnswer = Box<dyn Any + Send>;
 pub(crate) struct Due {
     pub(crate) position: Position,
     pub(crate) time: UnixMillis,
-    /// `None`: it is a no-op entry.
+    /// The index of the entry's state, or `None` for a no-op entry.
     pub(crate) state: Option<usize>,
     pub(crate) id: Option<IdHash>,
     pub(super) floor: Option<NonZeroU64>,
@@ -29,21 +29,23 @@ pub(crate) struct Due {
     /// The bytes of the entry, and where the application's operation begins in them.
     pub(super) bytes: Bytes,
     pub(super) record_at: usize,
-    /// The version of its state before it.
+    /// The version of the entry's state before the entry is applied.
     pub(super) version: u32,
     pub(super) action: Action,
     /// A hash of the answer for the WAL, or `None` if `apply` has panicked or was skipped.
     pub(super) result: Option<u64>,
-    /// The hashes of the answer and of the effect for followers.
+    /// The hash of the answer. Followers compare it, and the hash in `effect`, with the primary's
+    /// hashes.
     pub(super) fingerprint: Fingerprint,
     pub(super) effect: Option<u64>,
-    /// Whether its store had it before the start of this process.
+    /// Whether the store had already applied this entry before the start of this process.
     pub(crate) was_kept: bool,
-    /// Whether an earlier process had it in its log, and so may have stopped because of it.
+    /// Whether an earlier process had this entry in its log, and so may have stopped because of it.
     pub(crate) is_inherited: bool,
-    /// Whether an id or a feed needs `encoded`.
+    /// Whether a request id or a change feed needs `encoded`.
     pub(crate) needs_encoded: bool,
-    /// The answer as a record. Empty: `apply` has panicked. `None`: this replica does not know it.
+    /// The answer as a record. It is empty if `apply` has panicked, and `None` if this replica does
+    /// not know the answer.
     pub(crate) encoded: Option<Bytes>,
     pub(crate) writer: Option<oneshot::Sender<AnyAnswer>>,
     pub(super) answer: Option<AnyAnswer>,
@@ -51,9 +53,10 @@ pub(crate) struct Due {
 
 /// What an entry asks of its store.
 pub(super) enum Action {
-    /// To apply an operation. It is here from `Machine::read` until it is applied.
+    /// Apply an operation. The decoded operation is held here from `Machine::read` until it is
+    /// applied.
     Apply(Option<Box<dyn Any + Send>>),
-    /// To convert the data to this version.
+    /// Convert the data to this version.
     Upgrade(u32),
     Nothing,
 }
@@ -67,7 +70,8 @@ impl Due {
         matches!(self.action, Action::Upgrade(_))
     }
 
-    /// Returns whether the replicas compare its result. `halts` deals with a panic.
+    /// Returns whether the replicas compare the result of this entry. A panic is handled by `halts`
+    /// instead.
     pub(super) const fn is_checked(&self) -> bool {
         self.is_atomic && self.result.is_some() && matches!(self.action, Action::Apply(_))
     }
@@ -83,7 +87,7 @@ impl Due {
         }
     }
 
-    /// Returns the entry, for a log that takes it back.
+    /// Converts this value back into a log entry, so that it can be returned to the log.
     pub(crate) fn into_entry(self) -> Entry {
         let op = self.state.map(|_| self.bytes);
         Entry(self.position.epoch, self.time, op)

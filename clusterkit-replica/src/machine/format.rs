@@ -1,5 +1,5 @@
-//! The encoding of a partition's snapshot in a backup: a header, and its pages cut into frames. It is stored data, which
-//! the manual's page "Storage and wire formats" defines.
+//! The encoding of a partition's snapshot in a backup: a header, and its pages cut into frames. It
+//! is stored data, which the manual's page "Storage and wire formats" defines.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use clusterkit::cluster::UnixMillis;
@@ -25,7 +25,7 @@ const PAGE_CONTINUES: u8 = 0;
 const PAGE_ENDS: u8 = 1;
 const SNAPSHOT_ENDS: u8 = 2;
 
-/// The number of partitions in the backup, of which the cluster has a multiple.
+/// The number of partitions in the backup. The cluster's number of partitions is a multiple of it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Split(pub(crate) u32);
 
@@ -88,7 +88,7 @@ impl PageDecoder {
         self.input.extend_from_slice(bytes);
     }
 
-    /// Returns the next page, or `None` if the bytes so far have no further one.
+    /// Returns the next page, or `None` if the bytes so far contain no further complete page.
     pub(crate) fn next_page(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(mut header) = self.input.get(..FRAME_HEADER_BYTES) {
             let kind = header.get_u8();

@@ -1,5 +1,6 @@
-//! [`Halts`]: the replicas that apply no further entry, because they might otherwise differ from the others. They keep their
-//! logs. `replication::halts` tells the cluster, and lets them continue.
+//! [`Halts`]: the replicas that apply no further entry, because they might otherwise differ from
+//! the others. They keep their logs. `replication::halts` tells the cluster, and lets them
+//! continue.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
@@ -21,17 +22,18 @@ use crate::store::PerPartition;
 /// How many panics a replica remembers.
 const PANICS_MAX: usize = 1_024;
 
-/// The longest reason, in characters. That of serde may quote a whole value.
+/// The maximum length of a halt's reason, in characters. An error message of serde may quote a
+/// whole value.
 const REASON_MAX: usize = 300;
 
 #[derive(Default)]
 pub(crate) struct Halts {
     replicas: PerPartition<Record>,
-    /// Spares the lookup until the first halt.
+    /// Whether any replica has ever halted. It avoids the lookup until the first halt.
     has_had_any: AtomicBool,
     /// Whether the logs of the halted replicas take too much memory for further entries.
     pub(crate) is_full: AtomicBool,
-    /// The first replay that gave other results than the first time.
+    /// The first entry whose replay gave a different result than its original application.
     pub(crate) changed_replay: OnceLock<(PartitionId, Position)>,
     pub(crate) changed: Notify,
 }
@@ -45,19 +47,21 @@ pub(crate) struct Halt {
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// This build cannot read the next entry, which has these bytes, or only without a field.
+    /// This build cannot read the next entry, which has these bytes, or could read it only by
+    /// ignoring a field.
     Entry(Bytes),
     /// This build has ignored a field of the snapshot.
     Snapshot,
-    /// The store has returned an error for the next entry. If that `is_undone`, it is tried again.
+    /// The store has returned an error for the next entry. If the store has undone the entry
+    /// (`is_undone`), it is tried again.
     Error { is_undone: bool },
     /// The state differs from the primary's, or may differ and can no longer be compared with it.
     Diverged,
     /// `apply` has panicked, perhaps on all replicas.
     Panic,
-    /// It has not panicked on another replica.
+    /// `apply` has panicked on this replica, but there is another replica on which it has not.
     LocalPanic,
-    /// It has panicked before this node started.
+    /// `apply` has panicked before this node started.
     EarlierPanic,
 }
 
@@ -72,7 +76,8 @@ impl Cause {
         }
     }
 
-    /// Returns whether the cluster must find another primary. Otherwise the halt is expected to end in a moment.
+    /// Returns whether the cluster must find another primary. Otherwise the halt is expected to end
+    /// in a moment.
     pub(crate) fn is_lasting(&self) -> bool {
         self.flaw().rules().lead >= Lead::Yields
     }
@@ -82,7 +87,7 @@ impl Cause {
     }
 }
 
-/// Returns what ends a [`Cause::Error`].
+/// Returns the advice for the operator on how to end a halt with [`Cause::Error`].
 pub(crate) fn cure(partition: PartitionId, position: Position) -> String {
     format!(
         "repair the store or its build, or give the entry up by restarting each node with \
@@ -90,11 +95,12 @@ pub(crate) fn cure(partition: PartitionId, position: Position) -> String {
     )
 }
 
-/// How the entries have ended on one replica.
+/// The outcomes of the entries on one replica.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcomes {
     pub(crate) applied: Position,
-    /// The entries that have panicked. It has all after `known_after`.
+    /// The sequence numbers of the entries that have panicked. The set is complete for the entries
+    /// after `known_after`.
     pub(crate) panics: BTreeSet<u64>,
     pub(crate) known_after: u64,
     pub(crate) is_halted: bool,
@@ -103,11 +109,13 @@ pub(crate) struct Outcomes {
 #[derive(Default)]
 struct Record {
     halt: Option<Halt>,
-    /// Whether the entry of a [`Cause::Error`] may be applied once more. The halt stays until that has succeeded.
+    /// Whether the entry of a [`Cause::Error`] may be applied once more. The halt stays until that
+    /// has succeeded.
     is_retry_due: bool,
     outcomes: Outcomes,
     results: ResultLog,
-    /// The snapshots of the states that have ignored a field. They stand in for what the stores have.
+    /// The snapshot of each state that has ignored a field of it. These snapshots are used in place
+    /// of the stores' data.
     unread: BTreeMap<usize, Bytes>,
 }
 
@@ -170,7 +178,7 @@ impl Halts {
             record.is_retry_due = false;
             record.halt.clone()
         });
-        // The data may differ already after a panic, so that halt stays.
+        // After a panic, the data may already differ, so the halt for that panic stays in place.
         if known.is_some_and(|halt| halt.position <= *position) {
             return;
         }
@@ -189,7 +197,7 @@ impl Halts {
         );
     }
 
-    /// Lets `partition` try the entry again that its store has undone.
+    /// Lets `partition` retry the entry that its store has rejected and undone.
     pub(crate) fn request_retry(&self, partition: PartitionId) {
         self.replicas.with(partition, |record| {
             let cause = record.halt.as_ref().map(|halt| &halt.cause);
@@ -205,7 +213,8 @@ impl Halts {
                 == Some(true)
     }
 
-    /// Halts after a panic at `position`, unless an earlier entry or its snapshot has halted the replica.
+    /// Halts after a panic at `position`, unless an earlier entry or its snapshot has halted the
+    /// replica.
     pub(crate) fn halt_after_panic(
         &self,
         partition: PartitionId,
@@ -277,7 +286,7 @@ impl Halts {
         }
     }
 
-    /// Records how an entry has ended.
+    /// Records the outcome of an entry.
     pub(super) fn record(&self, partition: PartitionId, due: &Due) {
         let is_retry = |halt: &Halt| {
             halt.position == due.position && matches!(halt.cause, Cause::Error { .. })
@@ -285,7 +294,7 @@ impl Halts {
         if self.get(partition).as_ref().is_some_and(is_retry) {
             self.resume(partition);
         }
-        // First, so that no peer sees the entry without its panic.
+        // The panic is recorded first, so that no peer sees the entry as applied without its panic.
         if due.result.is_none() {
             self.halt_after_panic(partition, due.position, Cause::Panic);
         }

@@ -1,7 +1,7 @@
 //! [`History`]: the last operations of one state with their answers, for all replicas on this node.
 //!
-//! The oldest operation of the node leaves first, whichever partition it belongs to. So one busy partition can use all
-//! of the memory, and a cursor in an idle partition never expires.
+//! The oldest operation on the node is evicted first, whichever partition it belongs to. So one
+//! busy partition can use all of the memory, and a cursor in an idle partition never expires.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,19 +21,21 @@ use crate::store::PAGE_BYTES;
 /// What a record takes in memory besides its operation and its answer, in bytes.
 const RECORD_BYTES: usize = 200;
 
-/// A position is first looked for among so many of the newest records.
+/// The number of newest records that are scanned for a position before a binary search is used.
 const NEAR: usize = 256;
 
-/// A position stays valid for so many changes of its partition's primary.
+/// The number of changes of its partition's primary for which a position stays valid.
 const EPOCHS_MAX: usize = 256;
 
-/// A partition, and the position after which its changes are wanted. `None`: only its newest position is.
+/// A partition, and the position after which its changes are wanted. With `None`, only the
+/// partition's newest position is wanted.
 pub(crate) type Wanted = (PartitionId, Option<Position>);
 
 /// The order of eviction: a time, and the version of the history as the tie-breaker.
 ///
-/// A new record gets the highest time so far, so that records from the future do not displace all later ones. A restored
-/// record keeps its own: snapshots arrive by partition, and the newest records of the first one must not leave first.
+/// A new record gets the highest time so far, so that records with a time in the future do not
+/// displace all later records. A restored record keeps its own time: snapshots arrive one partition
+/// at a time, and the newest records of the first partition must not be evicted first.
 type Arrival = (UnixMillis, u64);
 
 /// An applied operation.
@@ -42,7 +44,7 @@ pub(crate) struct Record {
     pub(crate) at: Position,
     pub(crate) time: UnixMillis,
     pub(crate) op: Bytes,
-    /// Empty: `apply` has panicked.
+    /// The encoded answer. It is empty if `apply` has panicked.
     pub(crate) answer: Bytes,
     /// The [`ChangeEvent`](crate::feed::ChangeEvent), which all subscribers on this node share.
     #[serde(skip)]
@@ -70,7 +72,8 @@ impl Record {
 pub(crate) struct Slice {
     pub(crate) base: Position,
     pub(crate) head: Position,
-    /// The last position of each earlier epoch. It tells the positions of this log from those of a lost one.
+    /// The last position of each earlier epoch. These distinguish the positions of this log from
+    /// the positions of a log that was lost.
     pub(crate) ends: Vec<Position>,
     pub(crate) records: VecDeque<Arc<Record>>,
     /// The arrival of each record on this node.
@@ -83,9 +86,10 @@ pub(crate) struct Slice {
 pub(crate) enum Found {
     /// All operations up to this position.
     Changes(Position, Vec<Arc<Record>>),
-    /// It has not applied the position yet.
+    /// The replica has not applied the position yet.
     Behind,
-    /// Its history starts later. That of another replica may not.
+    /// The replica's history starts after the position. Another replica's history may still reach
+    /// back to it.
     Evicted,
     /// The position is not in the log of the partition.
     Foreign,
@@ -109,7 +113,7 @@ impl Slice {
         ends.any(|end| end.epoch == position.epoch && position.seq <= end.seq)
     }
 
-    /// Returns the last operations up to `head`, while there is `room` for them.
+    /// Returns the last operations up to `head`, as many as fit into `room` bytes.
     fn up_to(&self, head: Position, room: &mut usize) -> Option<Self> {
         if *room == 0 || head <= self.base || !self.contains(head) {
             return None;
@@ -135,7 +139,8 @@ impl Slice {
         })
     }
 
-    /// Returns the operations after `after`, while there is `room` for them. `None`: the position is the newest one.
+    /// Returns the operations after `after`, as many as fit into `room` bytes. Returns `None` if
+    /// `after` is the newest position.
     fn read(&self, after: Position, room: &mut usize) -> Option<Found> {
         planted!(FeedSkipsEvicted => let after = after.max(self.base));
         if after == self.head {
@@ -207,7 +212,8 @@ impl History {
         self.inner().bytes
     }
 
-    /// Changes the slice of `partition` by `change`, which returns how many bytes it has added and removed.
+    /// Changes the slice of `partition` by `change`, which returns how many bytes it has added and
+    /// removed.
     fn change(&self, partition: PartitionId, change: impl FnOnce(&mut Slice) -> (usize, usize)) {
         let mut guard = self.inner();
         let inner = &mut *guard;
@@ -258,7 +264,7 @@ impl History {
         });
     }
 
-    /// Passes the next entry of `partition`, which is no operation of this state.
+    /// Advances past the next entry of `partition`, which is not an operation of this state.
     pub(crate) fn advance(&self, partition: PartitionId, position: Position) {
         let mut inner = self.inner();
         inner.slices.entry(partition).or_default().advance(position);
@@ -274,8 +280,8 @@ impl History {
         });
     }
 
-    /// Returns the history of `partition` for a snapshot: the last `newest_bytes`, and with `has_all` then the rest
-    /// from the newest to the oldest.
+    /// Returns the history of `partition` for a snapshot. The first slice has the last
+    /// `newest_bytes`. With `has_all`, further slices have the rest, from the newest to the oldest.
     pub(crate) fn slices(
         &self,
         partition: PartitionId,
@@ -325,7 +331,7 @@ impl History {
             .collect_tree()
     }
 
-    /// Returns a page of what precedes the [`Self::starts`] of another node.
+    /// Returns a page of the operations that precede the [`Self::starts`] of another node.
     pub(crate) fn older(
         &self,
         starts: BTreeMap<PartitionId, Position>,
@@ -341,10 +347,11 @@ impl History {
         older.collect()
     }
 
-    /// Extends the history of `partition` into the past, by the next one of [`Self::slices`] or [`Self::older`].
+    /// Extends the history of `partition` into the past, by the next slice from [`Self::slices`] or
+    /// [`Self::older`].
     pub(crate) fn restore(&self, partition: PartitionId, older: Slice) {
         self.change(partition, |slice| {
-            // An eviction since the last one has left a gap.
+            // An eviction since the previous slice has left a gap.
             if older.head != slice.base {
                 return (0, 0);
             }
@@ -371,7 +378,8 @@ impl History {
             .unwrap_or_default()
     }
 
-    /// Returns what follows each position, unless that is nothing. Also returns whether there may be more.
+    /// Returns what follows each position, and omits the partitions in which nothing follows. Also
+    /// returns whether there may be more.
     pub(crate) fn read(
         &self,
         cursor: impl Iterator<Item = (PartitionId, Position)>,

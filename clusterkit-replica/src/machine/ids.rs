@@ -1,11 +1,12 @@
-//! [`Ids`]: the request ids of the recent writes, with their answers. `engine::repeats` looks repetitions up here.
-//! `sessions` has those of typed calls.
+//! [`Ids`]: the request ids of the recent writes, with their answers. `engine::repeats` looks
+//! repetitions up here. `sessions` has the ids of typed calls.
 //!
-//! Every replica derives the table from its log, and only the primary decides by it. So replicas need not agree on when
-//! they forget an id.
+//! Every replica derives the table from its log, and only the primary makes decisions based on it.
+//! So replicas need not agree on when they forget an id.
 //!
-//! An id has no key, so after a restore into more partitions every child needs all ids of its parent. It inherits them as
-//! immutable pages, of which a node keeps one copy for all children.
+//! A request id is not tied to a key, so after a restore into more partitions, every child
+//! partition needs all ids of its parent. The child inherits them as immutable pages, of which a
+//! node keeps one copy for all children.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -27,7 +28,8 @@ use crate::store::{PAGE_BYTES, PerPartition, StoreError};
 /// How long a client of typed calls may wait for an answer: twice its longest deadline.
 const ANSWER_WINDOW: Duration = Duration::from_secs(60);
 
-/// How long, and in how many bytes, a node remembers request ids. The sessions of typed calls have as many bytes again.
+/// How long, and in how many bytes, a node remembers request ids. The sessions of typed calls have
+/// a separate limit of the same size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IdLimits {
     pub(crate) window: Duration,
@@ -49,24 +51,25 @@ struct Table {
     writes: VecDeque<Remembered>,
     /// The number of writes that have left `writes`.
     forgotten: usize,
-    /// For each id, the number of writes before its own.
+    /// For each id, the number of writes that precede the write with that id.
     numbers: BTreeMap<IdHash, usize>,
     /// The writes before `writes`, in the order of the log.
     inherited: Vec<Inherited>,
     sessions: Sessions,
 }
 
-/// A partition's use of a page of its parent.
+/// A page of request ids that a partition has inherited from its parent.
 struct Inherited {
     page: Arc<SharedPage>,
     /// The writes before this time count as forgotten.
     oldest: UnixMillis,
-    /// The page is dropped when a write of this time would be.
+    /// The page is dropped when a write with this timestamp would be forgotten.
     newest: UnixMillis,
 }
 
 struct SharedPage {
-    /// Snapshots repeat these bytes, by which the page is recognised after a restart or a move.
+    /// The encoded page. Snapshots contain these same bytes, by which the page is recognised after
+    /// a restart or a move.
     encoded: Bytes,
     /// Sorted by id, and then in the order of the log.
     writes: Box<[Remembered]>,
@@ -86,7 +89,7 @@ impl SharedPage {
                 .map(|write| write.time)
                 .max()
                 .unwrap_or_default(),
-            // `encoded` has each answer too.
+            // The answers count twice, because `encoded` also contains each of them.
             bytes: writes.len() * ID_BYTES + 2 * answers.map(Bytes::len).sum::<usize>(),
             writes: writes.into(),
         })
@@ -143,7 +146,8 @@ pub(crate) struct Ids {
     session_bytes: AtomicUsize,
     /// The inherited pages, by their hash.
     shared: Mutex<BTreeMap<u128, Weak<SharedPage>>>,
-    /// No write from this time on is forgotten, whatever the timestamps of later ones say. 0 while the WAL is replayed.
+    /// No write at or after this time is forgotten, whatever the timestamps of later writes are. It
+    /// is 0 while the WAL is replayed.
     horizon: AtomicU64,
     filled: Notify,
 }
@@ -168,7 +172,8 @@ impl Ids {
         bytes
     }
 
-    /// Returns whether new ids must be refused. Inherited ids are exempt: a node may have those of the whole backup.
+    /// Returns whether new ids must be refused. Inherited ids do not count, because a node may have
+    /// inherited the ids of the whole backup.
     pub(crate) fn is_full(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) >= self.limits.max_bytes
     }
@@ -212,7 +217,8 @@ impl Ids {
             let freed = match table.get_mut(write.id).filter(|known| known.at == write.at) {
                 Some(pending) => std::mem::replace(pending, write).size(),
                 None => {
-                    // After a reset of the time, the earlier writes would keep all later ones from expiring.
+                    // Lower the timestamps that are later than this write's. After a reset of the
+                    // time, the earlier writes would otherwise keep all later writes from expiring.
                     for earlier in table
                         .writes
                         .iter_mut()
@@ -275,7 +281,8 @@ impl Ids {
         });
     }
 
-    /// Forgets the ids of the writes before `horizon`, and keeps all later ones until the next call.
+    /// Forgets the ids of the writes before `horizon`, and keeps all later ones until the next
+    /// call.
     pub(crate) fn expire(&self, horizon: UnixMillis) {
         self.horizon
             .store(horizon.value().max(1), Ordering::Relaxed);
@@ -296,7 +303,8 @@ impl Ids {
         }
     }
 
-    /// Returns the ids that `partition` has now and has not inherited, as pages for [`Self::restore`].
+    /// Returns the ids that `partition` has now and has not inherited, as pages for
+    /// [`Self::restore`].
     pub(super) fn pages(
         &self,
         partition: PartitionId,
@@ -324,7 +332,7 @@ impl Ids {
         Ok(())
     }
 
-    /// Returns the other ids of `partition`, as pages for [`Self::inherit`].
+    /// Returns the inherited ids of `partition`, as pages for [`Self::inherit`].
     pub(super) fn inherited_pages(&self, partition: PartitionId) -> Vec<Bytes> {
         let pages = self.tables.with_existing(partition, |table| {
             let pages = table.inherited.iter();

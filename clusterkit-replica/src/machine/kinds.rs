@@ -11,7 +11,8 @@ use super::operation::Operation;
 use crate::protocol::checks::{Checked, OpKind};
 
 impl Machine {
-    /// Returns a text that changes with the build of the application. In a test, builds are other types in one executable.
+    /// Returns a text that changes with the build of the application. It covers the type names of
+    /// the stores, because a test represents builds as different types in one executable.
     pub(crate) fn build_id(&self, executable_stamp: String) -> String {
         let stores = self.stores().map(|store| store.type_name());
         let build = stores.fold(executable_stamp, |build, store| build + store);
@@ -66,7 +67,7 @@ impl Machine {
         }
     }
 
-    /// Returns what the replicas compare of `due`, which is applied.
+    /// Returns the hashes that the replicas compare for the applied entry `due`.
     pub(crate) fn checked(&self, due: &Due) -> Option<Checked> {
         let state = due.state.filter(|_| due.is_checked())?;
         Some(due.checked(self.kind(state, due.record())))

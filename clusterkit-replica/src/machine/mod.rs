@@ -1,11 +1,11 @@
-//! [`Machine`]: the state machine that the log of a partition drives. It consists of the application's states, the
-//! request ids (`ids`) and the histories of the change feeds (`history`).
+//! [`Machine`]: the state machine that the log of a partition drives. It consists of the
+//! application's states, the request ids (`ids`) and the histories of the change feeds (`history`).
 //!
-//! All states of a partition share its log. `operation` says to which one an entry belongs, and `pages` the same for
-//! the pages of a snapshot. `adapter` hides the application's types.
+//! All states of a partition share its log. `operation` encodes to which state an entry belongs,
+//! and `pages` does the same for the pages of a snapshot. `adapter` hides the application's types.
 //!
-//! This folder owns the stores, and the pool on which they may block. It knows nothing of the cluster or the WAL, and
-//! does not order the calls of a store: `partitions` does.
+//! This folder owns the stores, and the pool on which they may block. It knows nothing of the
+//! cluster or the WAL, and does not order the calls of a store: `partitions` does.
 
 pub(crate) mod adapter;
 pub(crate) mod bases;
@@ -80,14 +80,14 @@ pub(crate) struct Machine {
     pub(crate) divergence: Divergence,
     /// The fields whose stored values may be dropped.
     pub(crate) removed_fields: Vec<String>,
-    /// The entries that an operator has given up.
+    /// The entries that an operator has chosen to skip.
     pub(crate) skipped: Vec<(PartitionId, Epoch, u64)>,
     pub(crate) memory: MemoryBudget,
     /// Whether the next start could have an operation to replay, or lack a part of a history.
     pub(crate) has_applied: AtomicBool,
     /// The number of operations that this process has applied.
     pub(crate) operations: AtomicU64,
-    /// Notifies that there are more of them.
+    /// Notifies when `operations` has increased.
     pub(crate) changed: Notify,
     pub(crate) bases: Bases,
     pub(crate) calls: Arc<Calls>,
@@ -105,9 +105,11 @@ pub(crate) struct NamedState {
     pub(crate) store: Arc<dyn AnyStore>,
     pub(crate) history: Option<History>,
     pub(crate) versions: Versions,
-    /// Whether the cluster may have data of this state. Until then it is in no snapshot, so other nodes may lack it.
+    /// Whether the cluster may have data of this state. Until it does, the state is in no snapshot,
+    /// so other nodes may lack the state.
     is_used: AtomicBool,
-    /// The number of operations since the metrics last took it.
+    /// The number of operations that were applied since the metrics last read and reset this
+    /// counter.
     pub(crate) applied: AtomicU64,
 }
 
@@ -150,7 +152,7 @@ pub(crate) fn store_file(name: &str) -> String {
     }
 }
 
-/// Returns what tells two entries apart.
+/// Returns a hash that distinguishes one entry from another.
 pub(crate) fn fingerprint(entry: &[u8]) -> u64 {
     xxh3_64(entry)
 }
@@ -215,7 +217,7 @@ impl Machine {
             .filter(|entry| entry.1.is_used())
     }
 
-    /// Returns those that may have data in `partition`.
+    /// Returns the states that may have data in `partition`, each with its index.
     pub(crate) fn used_in(
         &self,
         partition: PartitionId,
@@ -247,7 +249,7 @@ impl Machine {
         states.filter_map(|(index, state)| Some((index, state.history.as_ref()?)))
     }
 
-    /// Takes the versions that the cluster uses.
+    /// Records the versions of the states that the cluster uses.
     pub(crate) fn observe_versions(&self, versions: &BTreeMap<String, u32>) {
         for (name, &version) in versions {
             if let Ok(index) = self.index_of(name) {
@@ -272,7 +274,7 @@ impl Machine {
         )?)
     }
 
-    /// Returns whether this build reads all of the entry with these `bytes`.
+    /// Returns whether this build can read the entry with these `bytes` completely.
     pub(crate) fn can_read(&self, bytes: &[u8]) -> bool {
         let operation = Operation::decode(bytes);
         self.index_of(operation.state).is_ok_and(|index| {
@@ -289,7 +291,7 @@ impl Machine {
         })
     }
 
-    /// Returns whether this build gives the operation with these `bytes` the same fields.
+    /// Returns whether this build would encode the operation in `bytes` with the same fields.
     pub(crate) fn could_write(&self, bytes: &[u8]) -> bool {
         let operation = Operation::decode(bytes);
         self.index_of(operation.state).is_ok_and(|index| {
@@ -312,7 +314,8 @@ impl Machine {
         planted!(SkipUnreadableEntry if read.is_err() => return Ok(()));
         due.action = read.inspect_err(|error| {
             let cause = Cause::Entry(due.bytes.clone());
-            // The data may differ already after a panic, so that halt stays.
+            // After a panic, the data may already differ, so the halt for that panic stays in
+            // place.
             if self.halts.get(partition).is_none() {
                 self.halts
                     .halt(partition, due.position, cause, &error.to_string());
@@ -362,7 +365,7 @@ impl Machine {
         }
         let removed = is_strict.then_some(&self.removed_fields[..]);
         let (op, has_other_fields) = state.store.read(due.record(), removed)?;
-        // A state in memory is encoded by the build that compares it.
+        // A state in memory cannot drift, because it is encoded by the build that compares it.
         if has_other_fields && state.store.may_keep() {
             self.drift.mark(partition, Some(due.bytes.clone()));
         }
@@ -420,8 +423,9 @@ impl Machine {
         }
     }
 
-    /// Gives each store its entries of `batch`, in the order of the log. Returns the number of entries that were applied: the
-    /// replica halts at one that its store rejects.
+    /// Gives each store its entries of `batch`, in the order of the log. Returns the number of
+    /// entries that were applied, which is lower if a store rejects an entry: the replica then
+    /// halts at that entry.
     pub(crate) fn apply_batch(
         &self,
         partition: PartitionId,
@@ -457,7 +461,8 @@ impl Machine {
         wal: Option<&dyn ReadWal>,
     ) -> Result<(), StoreError> {
         let store = &self.states[state].store;
-        // No operation may meet the changes of one that has failed.
+        // Entries are applied one by one if the store needs a rollback, because no operation may
+        // see the changes of a failed operation.
         let length = store.internals().rollback().map_or(run.len(), |_| 1);
         for batch in run.chunks_mut(length) {
             store.apply_batch(partition, batch.iter_mut().map(|due| &mut **due).collect())?;
@@ -500,7 +505,8 @@ impl Machine {
                     history.advance(partition, due.position)
                 }
                 Some(answer) => {
-                    // A copy, because the entry may share its allocation with those of other states.
+                    // A copy, because the entry may share its allocation with those of other
+                    // states.
                     let op = bytes::Bytes::copy_from_slice(due.record());
                     let record = Record::new(due.position, due.time, op, answer.clone());
                     history.push(partition, record);
@@ -516,13 +522,15 @@ impl Machine {
         }
     }
 
-    /// Returns whether a restart cannot compute the answer of `due` again, because its store may have kept it.
+    /// Returns whether a restart cannot compute the answer of `due` again, because its store may
+    /// have kept it.
     pub(crate) fn must_log_answer(&self, due: &Due) -> bool {
         let may_keep = |state: usize| self.states[state].store.may_keep();
         due.encoded.is_some() && due.state.is_some_and(may_keep)
     }
 
-    /// Forgets all but the data of `partition`, which continues after a snapshot at `position`.
+    /// Forgets everything about `partition` except the data in the stores. The partition continues
+    /// after a snapshot at `position`.
     pub(crate) fn forget(&self, partition: PartitionId, position: Position) {
         self.ids.clear(partition);
         self.halts.reset(partition, position);
@@ -577,7 +585,8 @@ impl Machine {
         self.damaged().contains(&partition)
     }
 
-    /// Returns the entry for `record`, an operation of `state`. It `is_atomic` once the cluster has that feature level.
+    /// Returns the entry for `record`, an operation of `state`. `is_atomic` is true once the
+    /// cluster has the feature level for atomic entries.
     pub(crate) fn encode(
         &self,
         state: usize,
@@ -620,14 +629,15 @@ impl Machine {
         })
     }
 
-    /// Runs `call` on the pool for blocking work. Dropping the future does not stop a call that has begun. A panic is an
-    /// error.
+    /// Runs `call` on the pool for blocking work. Dropping the future does not stop a call that has
+    /// begun. A panic is an error.
     pub(crate) async fn call_store<T: Send + 'static>(
         self: &Arc<Self>,
         call: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let permit = Arc::clone(&self.store_calls).acquire_owned().await?;
-        // In this order, because a shutdown waits for the permit before it lets go of the store.
+        // The machine is dropped before the permit, because a shutdown waits for the permit before
+        // it lets go of the store.
         let held = (Arc::clone(self), permit);
         let calling = self.execution.run(move || {
             let held = held;
@@ -636,7 +646,8 @@ impl Machine {
         calling.await?
     }
 
-    /// Drops `ended` on the pool for blocking work: that closes snapshots of the store, and deletes files.
+    /// Drops `ended` on the pool for blocking work: that closes snapshots of the store, and deletes
+    /// files.
     pub(crate) async fn drop_blocking<T: Send + 'static>(self: &Arc<Self>, ended: Vec<T>) {
         if !ended.is_empty() {
             let closing = self.call_store(|_| {

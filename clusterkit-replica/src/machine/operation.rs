@@ -1,6 +1,8 @@
-//! The encoding of an operation in a log entry. It is stored data, which the manual's page "Storage and wire formats" defines.
+//! The encoding of an operation in a log entry. It is stored data, which the manual's page "Storage
+//! and wire formats" defines.
 //!
-//! An operation has a tag before its record. Below feature level 13, one of the default state without a request id has none.
+//! An operation has a tag before its record. Below feature level 13, an operation of the default
+//! state without a request id has no tag.
 
 use std::num::NonZeroU64;
 
@@ -17,23 +19,26 @@ pub(crate) const DEFAULT: &str = "default";
 /// The first byte of a tagged operation. A record begins with 2 or 5.
 const TAGGED: u8 = 3;
 
-/// The same for an [atomic](Operation::is_atomic) operation.
+/// The first byte of an [atomic](Operation::is_atomic) operation.
 const ATOMIC: u8 = 6;
 
-/// What tells the retry of a write from another write with the same request id.
+/// The hashes that distinguish the retry of a write from a different write with the same request
+/// id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InputHash {
     /// A hash of the bytes that the caller has sent, or 0.
     sent: u32,
-    /// A hash of the operation's value, for a caller that sends a map in another order, or uses another interface.
+    /// A hash of the operation's value. It recognises a retry whose caller sends a map in another
+    /// order, or uses another interface.
     value: u32,
 }
 
-/// What makes a write happen once.
+/// How a write is deduplicated.
 #[derive(Clone, Copy)]
 pub(crate) enum Dedup {
     None,
-    /// A client and a sequence number, and its [floor](Operation::floor).
+    /// The id, which consists of a client and a sequence number, and the client's
+    /// [floor](Operation::floor).
     Sequence(IdHash, Option<NonZeroU64>),
     RequestId(IdHash, InputHash),
 }
@@ -44,9 +49,9 @@ pub(crate) struct Encoded {
     pub(crate) id: Option<IdHash>,
     /// See [`Operation::floor`].
     pub(crate) floor: Option<NonZeroU64>,
-    /// Set if the id is the caller's.
+    /// Set if the id is a request id that the caller has chosen.
     pub(crate) input: Option<InputHash>,
-    /// Whether it must be refused if the operation before it in its batch is.
+    /// Whether this operation must be refused if the previous operation in its batch is refused.
     pub(crate) needs_previous: bool,
     /// See [`Store::is_delete`](crate::Store::is_delete).
     pub(crate) is_delete: bool,
@@ -57,11 +62,13 @@ pub(crate) struct Encoded {
 pub(crate) struct Operation<'a> {
     pub(crate) state: &'a str,
     pub(crate) id: Option<IdHash>,
-    /// Set if the id is a client and a sequence number: the client waits for no command with a number below this one.
+    /// Set if the id is a client and a sequence number: the client waits for no command with a
+    /// number below this one.
     pub(crate) floor: Option<NonZeroU64>,
-    /// Only an atomic operation stores it.
+    /// The hash of the caller's input. Only an atomic operation stores it.
     pub(crate) input: Option<InputHash>,
-    /// Whether its changes are undone if it fails, and its result is checked. Earlier releases did neither.
+    /// Whether its changes are undone if it fails, and its result is checked. Earlier releases did
+    /// neither.
     pub(crate) is_atomic: bool,
     /// The application's operation.
     pub(crate) record: &'a [u8],
@@ -80,7 +87,8 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Returns the bytes of the entry, without spare capacity: the log accounts only for their length.
+    /// Returns the bytes of the entry, without spare capacity: the log accounts only for their
+    /// length.
     pub(crate) fn encode(&self) -> Bytes {
         if self.state == DEFAULT && self.id.is_none() && !self.is_atomic {
             return Bytes::copy_from_slice(self.record);
@@ -142,7 +150,8 @@ impl<'a> Operation<'a> {
 }
 
 impl InputHash {
-    /// `sent` is from [`Self::of_bytes`], if the bytes of the caller are known. `op` is what they stand for.
+    /// Hashes the operation `op`. `sent` is the result of [`Self::of_bytes`] for the bytes that the
+    /// caller sent for `op`, if those bytes are known.
     pub(crate) fn new(sent: Option<u32>, op: &impl Serialize) -> Self {
         let digest = value::digest("operation", op).map_or(0, |digest| digest.hash);
         Self {
@@ -151,7 +160,8 @@ impl InputHash {
         }
     }
 
-    /// Returns the hash for an operation of `state`, which differs from that of an equal operation of another state.
+    /// Returns the hash for an operation of `state`. Equal operations of different states get
+    /// different hashes.
     pub(crate) fn in_state(self, state: &str) -> Self {
         let value = xxh3_64_with_seed(state.as_bytes(), self.value.into());
         Self {

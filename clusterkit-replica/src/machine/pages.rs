@@ -1,6 +1,8 @@
-//! The snapshot of a partition with all of its states. It is stored data, which the manual's page "Storage and wire formats" defines.
+//! The snapshot of a partition with all of its states. It is stored data, which the manual's page
+//! "Storage and wire formats" defines.
 //!
-//! The pages of the default state are unchanged, as in every earlier build. Any other page has a tag before it.
+//! The pages of the default state are stored as they are, as in every earlier build. Any other page
+//! has a tag before it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,26 +33,31 @@ const VERSIONS: u8 = 5;
 const DRIFT: u8 = 6;
 const CANONICAL: u8 = 7;
 
-/// The name in a page of request ids that other partitions have too. Release 0.1.3 ignores it, and copies the ids.
+/// The name in the tag of a page of request ids that is shared with other partitions. Release 0.1.3
+/// ignores the name, and copies the ids.
 const INHERITED: &str = "inherited";
 
-/// How much of a state's change feed the snapshots in the WAL have, for all partitions together, in bytes.
+/// How many bytes of a state's change feed the snapshots in the WAL contain, for all partitions
+/// together.
 const LOGGED_CHANGES_BYTES: usize = 1 << 20;
 
 /// What a snapshot is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// It has no change feed, because it is restored at another position.
+    /// For a backup. The snapshot has no change feed, because it is restored at another position.
     Backup,
-    /// The same for data that is about to be deleted, and so is worth keeping even if this build cannot read it.
+    /// Like a backup, but for data that is about to be deleted, and so is worth keeping even if
+    /// this build cannot read it.
     Aside,
-    /// It has only the states in memory, each after its canonical snapshot, and is never restored.
+    /// For a comparison of replicas. The snapshot has only the in-memory states, each preceded by
+    /// its canonical snapshot, and is never restored.
     Comparison,
-    /// It has everything.
+    /// For a transfer to another node. The snapshot has everything.
     Transfer,
-    /// It has the newest changes of the feed.
+    /// For a WAL compaction. The snapshot has only the newest changes of the feed.
     Compaction,
-    /// It has all of them, so that a restart expires no cursor.
+    /// For the compaction at shutdown. The snapshot has all changes of the feed, so that a restart
+    /// expires no cursor.
     Shutdown,
 }
 
@@ -86,9 +93,10 @@ fn tag(kind: u8, name: &str, body: &[u8]) -> Bytes {
     page.into()
 }
 
-/// Returns a page of the store of the state `name`, as a snapshot has it.
+/// Returns a page from the store of the state `name`, in the form that it has in a snapshot.
 fn store_page(name: &str, page: Bytes) -> Bytes {
-    // A page of the default state may begin with bytes that a user has chosen.
+    // A page of the default state may begin with bytes that a user has chosen, so it gets a tag if
+    // it would look tagged.
     if name == DEFAULT && !is_tagged(&page) {
         page
     } else {
@@ -116,17 +124,19 @@ fn has_kind(page: &[u8], kind: u8) -> bool {
     page.strip_prefix(MAGIC).and_then(<[u8]>::first) == Some(&kind)
 }
 
-/// Returns whether `page` lists the states of a backup, or their versions. The first page of a store follows it.
+/// Returns whether `page` lists the states of a backup, or their versions. The first page of a
+/// store follows it.
 pub(crate) fn is_preamble(page: &[u8]) -> bool {
     has_kind(page, NAMES) || has_kind(page, VERSIONS)
 }
 
-/// Returns whether the page that begins with these bytes stays out of the WAL, so that it needs no disk space.
+/// Returns whether the page that begins with these bytes stays out of the WAL, so that it needs no
+/// disk space.
 pub(crate) fn is_unlogged(page: &[u8]) -> bool {
     has_kind(page, OLDER_CHANGES)
 }
 
-/// Returns why a build refuses a snapshot with this `field`.
+/// Returns the message with which a build refuses a snapshot that has the unknown `field`.
 fn unknown_field(field: String) -> String {
     let setting = format!("CLUSTERKIT_REMOVED_FIELDS={}", field.escape_debug());
     format!(
@@ -152,7 +162,7 @@ fn decode_upgrades(
     Ok(upgrades)
 }
 
-/// Returns the one page that `pages` have of the state `name`, which is in memory.
+/// Finds the page of the in-memory state `name` in `pages`. Such a state has only one page.
 pub(super) fn page_of_state(pages: &[Bytes], name: &str) -> Option<Bytes> {
     pages.iter().find_map(|page| match untag(page) {
         Ok((STORE, state, body)) if state == name => Some(body),
@@ -161,8 +171,8 @@ pub(super) fn page_of_state(pages: &[Bytes], name: &str) -> Option<Bytes> {
 }
 
 impl Machine {
-    /// Returns a snapshot of `partition`, without the stores that have `kept` their data. Call it between two
-    /// operations. `count` is the number of partitions.
+    /// Returns a snapshot of `partition`, without the stores that have `kept` their data. Call it
+    /// between two operations. `count` is the number of partitions.
     pub(crate) fn snapshot(
         &self,
         partition: PartitionId,
@@ -221,7 +231,7 @@ impl Machine {
             parts.push(Box::new(pages_of(store.snapshot(partition)).map(
                 move |page| {
                     let page = page?;
-                    // The receiver of a transfer reads the page at once.
+                    // A transfer needs no check here, because its receiver reads the page at once.
                     if !matches!(purpose, Purpose::Transfer | Purpose::Aside) {
                         store
                             .check_page(page.clone())
@@ -262,7 +272,8 @@ impl Machine {
         chain(parts)
     }
 
-    /// Returns the canonical snapshots of all states with data in `partition`, unless one of them has none.
+    /// Returns the canonical snapshots of all states with data in `partition`, or `None` if one of
+    /// these states has no canonical snapshot.
     pub(crate) fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
         let mut parts: Vec<Pages> = Vec::new();
         for (index, state) in self.used_in(partition) {
@@ -333,8 +344,9 @@ impl Machine {
         }
     }
 
-    /// As [`Store::retain_keys`](crate::Store::retain_keys). Request ids know no keys, so every child inherits a
-    /// page of them, unless its newest write `has_expired`.
+    /// As [`Store::retain_keys`](crate::Store::retain_keys). Request ids are not tied to keys, so
+    /// every child partition inherits a page of ids whole, unless `has_expired` is true for the
+    /// page's newest write.
     pub(crate) fn retain_keys(
         &self,
         page: &Bytes,
@@ -358,7 +370,7 @@ impl Machine {
         }
     }
 
-    /// Returns whether this build reads all of `page`.
+    /// Returns whether this build can read `page` completely.
     pub(crate) fn can_read_page(&self, page: &Bytes) -> bool {
         match untag(page) {
             Ok((STORE | VERSIONS, ..)) => self.check_page(page).is_ok(),
@@ -383,7 +395,8 @@ impl Machine {
         chain(parts.collect())
     }
 
-    /// Returns whether the replica that has sent `pages`, for [`Purpose::Comparison`], hashes its states as this build does.
+    /// Returns whether the replica that has sent `pages`, for [`Purpose::Comparison`], hashes its
+    /// states as this build does.
     pub(crate) fn hashes_alike(&self, pages: &[Bytes]) -> bool {
         pages.chunks(2).all(|pair| {
             let Ok((CANONICAL, name, canonical)) = untag(&pair[0]) else {

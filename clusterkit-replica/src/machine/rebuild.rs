@@ -1,5 +1,6 @@
-//! Rebuilds a state in memory from the WAL, without the operation that has failed half way. `store::savepoint` has the cheaper
-//! way, and `partitions::rebuild` decides when this runs.
+//! Rebuilds an in-memory state from the WAL, without the operation that has failed halfway.
+//! `store::savepoint` is the cheaper way to undo an operation, and `partitions::rebuild` decides
+//! when a rebuild runs.
 
 use clusterkit::id::PartitionId;
 use clusterkit_core::health::RETIRED;

@@ -1,4 +1,5 @@
-//! [`Remembered`]: what `ids` and `sessions` keep of a write that may be repeated. Snapshots have it too.
+//! [`Remembered`]: what `ids` and `sessions` keep of a write that may be repeated. It is also
+//! stored in snapshots.
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -16,13 +17,15 @@ pub(crate) type IdHash = [u64; 2];
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Remembered {
     pub(crate) id: IdHash,
-    /// The hash of its entry, if it `has_input` that of its input, or if it `is_sequenced` its [floor](super::operation::Operation::floor).
+    /// By default, the hash of the write's entry. With `has_input`, it is the hash of the write's
+    /// input. With `is_sequenced`, it is the write's [floor](super::operation::Operation::floor).
     pub(crate) op: u64,
     pub(crate) at: Position,
     pub(crate) time: UnixMillis,
     /// See [`Due::encoded`](super::Due::encoded).
     pub(crate) answer: Option<Bytes>,
-    /// Whether it is the command of a typed call, whose client never gives its id to another operation.
+    /// Whether the write is the command of a typed call, whose client never reuses an id for
+    /// another operation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_sequenced: bool,
     /// Whether `op` is an [`InputHash`](super::operation::InputHash).

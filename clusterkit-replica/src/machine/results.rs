@@ -1,5 +1,5 @@
-//! [`Results`]: a checksum of the answers of some entries. The WAL has them, so that a replay through a changed `apply` is
-//! noticed.
+//! [`Results`]: a checksum of the answers of a range of entries. The WAL stores these checksums, so
+//! that a replay through a changed `apply` is noticed.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,8 @@ pub(crate) struct Results {
     pub(crate) first: u64,
     pub(crate) last: Position,
     pub(crate) checksum: u64,
-    /// One more than the sum of the shapes of the answers. Release 0.1.6 wrote none, which reads as 0.
+    /// One more than the sum of the shapes of the answers. Release 0.1.6 wrote none, which reads
+    /// as 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) shape: u64,
 }
@@ -29,12 +30,14 @@ const fn is_zero(number: &u64) -> bool {
 /// The results of one replica.
 #[derive(Default)]
 pub(super) struct ResultLog {
-    /// Those of the entries that an earlier process has applied, and this one has not yet.
+    /// The results of the entries that an earlier process has applied, and that this process has
+    /// not applied yet.
     pub(super) expected: VecDeque<Results>,
     current: Option<Results>,
 }
 
-/// Ignores the order of the bytes, which a `HashMap` changes.
+/// Hashes an encoded answer. The hash ignores the order of the bytes, because a `HashMap` may
+/// change that order.
 pub(super) fn hash_answer(record: &[u8]) -> u64 {
     record.iter().fold(1, |sum, byte| {
         sum.wrapping_add((u64::from(*byte) + 1).pow(3))
@@ -42,8 +45,9 @@ pub(super) fn hash_answer(record: &[u8]) -> u64 {
 }
 
 impl ResultLog {
-    /// Adds the `result` of the entry at `position`, and the `shape` of its answer. Returns false if an earlier process had other
-    /// results up to there, unless its answers had other fields: a new build may add one.
+    /// Adds the `result` of the entry at `position`, and the `shape` of its answer. Returns false
+    /// if an earlier process had different results up to that entry. A difference is tolerated if
+    /// its answers had different fields, because a new build may add a field.
     pub(super) fn add(&mut self, position: Position, result: u64, shape: u64) -> bool {
         while self
             .expected

@@ -1,7 +1,8 @@
 //! [`Retired`]: takes the place of a store that the application no longer has.
 //!
-//! Retiring a state is an upgrade to its last version (`versions`), so it waits for all nodes, and older builds are refused
-//! afterwards. From that entry on, the state applies nothing, and is in no snapshot. This store refuses any earlier data.
+//! Retiring a state is an upgrade to its last version (`versions`), so it waits for all nodes, and
+//! older builds are refused afterwards. From that entry on, the state applies nothing, and is in no
+//! snapshot. This store refuses any earlier data.
 
 use bytes::Bytes;
 use clusterkit::id::PartitionId;

@@ -1,10 +1,13 @@
-//! [`Sessions`]: the commands of typed calls that their clients may still repeat in one partition. `ids` owns them.
+//! [`Sessions`]: the commands of typed calls that their clients may still repeat in one partition.
+//! `ids` owns them.
 //!
-//! The id of such a command is its client and a sequence number. It also carries a floor: the client waits for no command with a
-//! lower number. So these are forgotten at once, and refused from then on. What stays of an idle client is every command from its last
-//! floor on.
+//! The id of such a command consists of its client and a sequence number. The command also carries
+//! a floor: the client waits for no command with a lower number. So commands below the floor are
+//! forgotten at once, and refused from then on. For an idle client, every command from its last
+//! floor on is kept.
 //!
-//! A large answer may be missing. A repetition of its command is then still not applied, but ends with an unknown outcome.
+//! A large answer may be dropped. A repetition of its command is then still not applied, but ends
+//! with an unknown outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,17 +27,19 @@ pub(super) struct Sessions(BTreeMap<u64, Session>);
 
 #[derive(Default)]
 struct Session {
-    /// The highest floor so far. The command that has brought it is in `writes`, so a snapshot needs nothing else.
+    /// The highest floor so far. The command that carried it is in `writes`, so a snapshot needs
+    /// nothing else.
     floor: u64,
     /// The time of the last command.
     time: UnixMillis,
-    /// Sorted by their numbers.
+    /// The commands, sorted by their sequence numbers.
     writes: VecDeque<Remembered>,
 }
 
 impl Session {
     fn find(&self, number: u64) -> Result<usize, usize> {
-        // Most commands are new, and then only the last one is read from memory.
+        // Most commands are new. This check then reads only the last command from memory, instead
+        // of searching.
         if self.writes.back().is_none_or(|last| last.id[1] < number) {
             return Err(self.writes.len());
         }
@@ -55,7 +60,8 @@ impl Sessions {
         self.0.get(&client).map_or(0, |session| session.floor)
     }
 
-    /// Adds `write`, or completes it. A large answer must fit into `room`. Returns how many bytes that has added and freed.
+    /// Adds `write`, or completes it if it is pending. A large answer is kept only if it fits into
+    /// `room` bytes. Returns the number of bytes added, and the number freed.
     pub(super) fn insert(&mut self, mut write: Remembered, room: usize) -> (usize, usize) {
         debug_assert!(
             write.is_sequenced,
@@ -93,7 +99,7 @@ impl Sessions {
             number < session.floor || session.find(number).is_ok(),
             "the commands are not sorted"
         );
-        // Most bursts come again, so only the memory of a large one is returned.
+        // Most bursts recur, so the memory is only given back after a large burst.
         if session.writes.capacity() > 4 * session.writes.len().max(8) {
             session.writes.shrink_to(2 * session.writes.len());
         }
@@ -109,7 +115,8 @@ impl Sessions {
         idle.map(|(_, session)| size(session)).sum()
     }
 
-    /// Forgets the large answers of the clients whose last command was before `time`, and returns their size.
+    /// Forgets the large answers of the clients whose last command was before `time`, and returns
+    /// their size.
     pub(super) fn forget_large_answers(&mut self, time: UnixMillis) -> usize {
         let idle = self.0.values_mut().filter(|session| session.time < time);
         idle.flat_map(|session| &mut session.writes)

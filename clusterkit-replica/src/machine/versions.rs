@@ -1,5 +1,6 @@
-//! [`Versions`]: the versions of one state. As in Ra, a partition changes its version by an entry of its log, so all
-//! replicas agree on the version of each operation. `partitions::upgrades` appends these entries.
+//! [`Versions`]: the versions of one state. As in Ra, a partition changes its version by an entry
+//! of its log, so all replicas agree on the version of each operation. `partitions::upgrades`
+//! appends these entries.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,7 +13,8 @@ use crate::store::PerPartition;
 /// The first byte of the record of such an entry. The version follows, as a big-endian number.
 const UPGRADE: u8 = 4;
 
-/// The versions that a partition has had, each after the entry with this sequence number.
+/// The versions that a partition has had, by the sequence number of the entry after which each
+/// version applies.
 pub(super) type Upgrades = BTreeMap<u64, u32>;
 
 pub(crate) struct Versions {
@@ -31,7 +33,7 @@ impl Versions {
         }
     }
 
-    /// Returns the version that the cluster uses, as far as this build has it.
+    /// Returns the version that the cluster uses, but at most the version of this build.
     pub(crate) fn cluster(&self) -> u32 {
         self.cluster.load(Ordering::Acquire)
     }
@@ -70,7 +72,8 @@ pub(super) fn decode_upgrade(record: &[u8]) -> Option<u32> {
     ))
 }
 
-/// Refuses data of the state `name` whose version is above the `limit` that `whose` has.
+/// Refuses data of the state `name` whose version is above `limit`. `whose` names the owner of that
+/// limit for the message, such as this build.
 pub(super) fn check_version(name: &str, found: u32, whose: &str, limit: u32) -> Result<(), String> {
     if found <= limit {
         return Ok(());

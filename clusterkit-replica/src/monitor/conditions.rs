@@ -1,5 +1,6 @@
-//! Shows the condition of the replicas on this node in the status: one notice for each flaw, with what ends it.
-//! The warnings of the stores follow them. A corrupted WAL that was set aside has a notice too.
+//! Shows the condition of the replicas on this node in the status: one notice for each flaw, which
+//! also says what ends the flaw. The warnings of the stores follow these notices. A corrupted WAL
+//! that was set aside has a notice too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,17 +17,19 @@ use crate::monitor::Monitor;
 use crate::persist::writer::{DAMAGED_FILE, Disk};
 use crate::protocol::condition::{End, Flaw};
 
-/// A shorter flaw is part of ordinary work, such as a start, a move or the scrub.
+/// How long a flaw must last before it is shown. A shorter flaw is part of ordinary work, such as a
+/// start, a move or the scrub.
 const SHOWN_AFTER: Duration = Duration::from_secs(3);
 
-/// How often a node looks whether the operator has deleted a corrupted WAL.
+/// How often a node checks whether the operator has deleted a corrupted WAL.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Since when each replica has had each of its flaws.
 pub(crate) type Onsets = BTreeMap<PartitionId, BTreeMap<Flaw, UnixMillis>>;
 
 impl Monitor {
-    /// Only a store with a migrator takes long for an upgrade, even in an empty partition.
+    /// Returns whether a store with a migrator has yet to upgrade `partition`. Only such a store
+    /// takes long for an upgrade, even in an empty partition.
     fn awaits_migration(&self, partition: PartitionId) -> bool {
         self.machine.states.iter().any(|state| {
             let versions = &state.versions;
@@ -35,10 +38,11 @@ impl Monitor {
         })
     }
 
-    /// Updates `onsets` and the status. A replica that another thread is using keeps its last condition.
+    /// Updates `onsets` and the status. A replica that another thread is using keeps its last
+    /// condition.
     pub(crate) fn show_conditions(&self, onsets: &mut Onsets) {
         let now = self.host.node().wall();
-        // Once, because the store lists all its damage at each call.
+        // Asked once for all partitions, because the store lists all its damage at each call.
         let damaged = self.machine.damaged();
         let mut is_migrating = false;
         for partition in self.partitions.ids() {

@@ -1,6 +1,8 @@
-//! Lists the damaged partitions in a file, so that a restart before their repair does not hide the damage.
+//! Lists the damaged partitions in a file, so that a restart before their repair does not hide the
+//! damage.
 //!
-//! The list only says what to read again. The store decides what is damaged, so an outdated list does no harm.
+//! The list only says which partitions to read again. The store decides what is damaged, so an
+//! outdated list does no harm.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -14,11 +16,12 @@ use crate::monitor::Monitor;
 use crate::store::StoreError;
 use clusterkit_core::collections::CollectTree as _;
 
-/// Has one decimal partition number on each line.
+/// The file with the list. It has one decimal partition number on each line.
 const FILE: &str = "replica.repairs";
 
 impl Monitor {
-    /// Reads the partitions that an earlier process has listed, so that the store finds their damage. Returns them.
+    /// Reads the partitions that an earlier process has listed, so that the store finds their
+    /// damage. Returns them.
     pub(super) async fn recheck_listed_damage(&self) -> BTreeSet<PartitionId> {
         let Some(directory) = self.disk.as_ref().map(|disk| Arc::clone(disk.directory())) else {
             return BTreeSet::new();
@@ -58,7 +61,8 @@ impl Monitor {
         Ok(())
     }
 
-    /// Makes the file, which has `listed`, name the partitions that are damaged now. After a failure, `listed` stays.
+    /// Updates the file, whose current content is `listed`, to name the partitions that are damaged
+    /// now. If that fails, `listed` is unchanged.
     pub(super) async fn list_damage(&self, listed: &mut BTreeSet<PartitionId>) {
         let damaged = self.machine.damaged();
         let Some(disk) = self.disk.as_ref().filter(|_| damaged != *listed) else {

@@ -1,8 +1,9 @@
-//! [`Monitor`]: tells the cluster about the storage of this node: its size, and whether it hangs, is full or is
-//! damaged.
+//! [`Monitor`]: tells the cluster about the storage of this node: its size, and whether it hangs,
+//! is full or is damaged.
 //!
-//! This folder owns the lists of unusable replicas. It reads the stores, the WAL's space and the replicas, and reports
-//! to the control plane. It changes no data, and sends nothing to a peer: `replication` replaces what it gives up.
+//! This folder owns the lists of unusable replicas. It reads the stores, the WAL's space and the
+//! replicas, and reports to the control plane. It changes no data, and sends nothing to a peer:
+//! `replication` replaces the replicas that the monitor gives up.
 
 pub(crate) mod conditions;
 mod damage;
@@ -23,7 +24,8 @@ pub(crate) struct Monitor {
     disk: Option<Arc<Disk>>,
     host: Arc<Host>,
     partitions: Arc<Partitions>,
-    /// The partitions whose replica on this node is damaged, and those whose primary cannot continue it: see `repair`.
+    /// The partitions whose replica on this node is damaged. `stranded` has the partitions whose
+    /// primary cannot continue the replica from its log: see `repair`.
     damaged: PartitionQueue,
     stranded: PartitionQueue,
 }

@@ -1,10 +1,14 @@
-//! Takes a replica out of the ISR that cannot continue with its data, so that `replication` replaces it by a snapshot:
+//! Takes a replica out of the ISR when it cannot continue with its data, so that `replication`
+//! replaces it by a snapshot. There are two cases:
 //!
-//! - The store has found it [damaged](crate::Store::damaged). `watchdog` queues it, and reports the node as unhealthy.
-//! - It is *stranded*: the log of the primary cannot continue it, as after a restore that it has missed. The primary
-//!   itself may not remove a replica that `min_in_sync` needs.
+//! - The store has found the replica [damaged](crate::Store::damaged). `watchdog` queues it, and
+//!   reports the node as unhealthy.
+//! - The replica is *stranded*: it cannot catch up from the primary's log, for example after a
+//!   restore that it has missed. The primary itself may not remove a replica that `min_in_sync`
+//!   needs.
 //!
-//! The last in-sync replica of a partition stays, and nothing is deleted before a snapshot has arrived.
+//! The last in-sync replica of a partition stays, and nothing is deleted before a snapshot has
+//! arrived.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +20,11 @@ use crate::host::view::PartitionView;
 use crate::monitor::Monitor;
 use crate::position::Position;
 
-/// How long a repair waits until the cluster has recorded the node as unhealthy, which is an event.
+/// How long a repair waits for the cluster to record the node as unhealthy, which produces an
+/// event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How soon repaired partitions leave the list of `damage`.
+/// How soon repaired partitions are removed from the list that the module `damage` keeps.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Monitor {
@@ -47,7 +52,8 @@ impl Monitor {
             lost.retain(|partition| {
                 let is_synced = self.partitions.peek(*partition, |local| {
                     let is_synced = local.condition().counts_as_synced();
-                    // If the report fails, the primary announces it again.
+                    // If the report fails, the primary announces again that the replica is
+                    // stranded.
                     local.set_stranded(false);
                     is_synced
                 });
@@ -68,7 +74,8 @@ impl Monitor {
             .is_some_and(PartitionView::can_spare_own_replica)
     }
 
-    /// Handles the announcement of the primary of `epoch`, which has `applied`. Returns whether the replica is given up.
+    /// Handles the announcement by the primary of `epoch` that this replica is stranded. `applied`
+    /// is the primary's applied position. Returns whether the replica is given up.
     pub(crate) fn handle_stranded(
         &self,
         partition: PartitionId,
@@ -76,7 +83,8 @@ impl Monitor {
         applied: Position,
     ) -> bool {
         planted!(StrandedReplicaStays => return false);
-        // Outside a restore, a replica that is ahead of its primary may have the only copy of acknowledged writes.
+        // Outside a restore, a replica that is ahead of its primary may have the only copy of
+        // acknowledged writes.
         let is_obsolete = self.partitions.update(partition, |local| {
             local.replica.epoch() == epoch
                 && (local.awaits_restore || local.replica.last() < applied)

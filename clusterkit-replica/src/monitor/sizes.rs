@@ -1,4 +1,5 @@
-//! Tells the node how large its replicas are, and how much its disk can hold. The leader balances by that.
+//! Tells the node how large its replicas are, and how much its disk can hold. The leader uses these
+//! figures for balancing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use crate::host::view::PartitionView;
 use crate::monitor::Monitor;
 use crate::position::Position;
 
-/// What the stores have said of each replica, and at which position.
+/// The size that the stores have reported for each replica, and the applied position at that time.
 type Known = BTreeMap<PartitionId, (Position, Option<u64>)>;
 
 impl Monitor {
@@ -41,7 +42,7 @@ impl Monitor {
             known = current;
             let mut total = 0;
             for (&partition, &(_, stored)) in &known {
-                // The WAL has the data of the stores that do not keep theirs.
+                // The WAL holds the data of the stores that do not persist it themselves.
                 let logged = self
                     .disk
                     .as_ref()

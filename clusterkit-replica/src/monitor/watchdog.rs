@@ -1,7 +1,9 @@
-//! Reports to the cluster when the WAL or the application's store hangs (`rt::calls`), when the store is damaged
-//! (`repair`), and when the disk is full (`persist::space`). Stops the node when the store has failed.
+//! Reports to the cluster when the WAL or the application's store hangs (`rt::calls`), when the
+//! store is damaged (`repair`), and when the disk is full (`persist::space`). Stops the node when
+//! the store has failed.
 //!
-//! The watchdog has a thread of its own, and takes no lock that is held during such a call.
+//! The watchdog has a thread of its own, and takes no lock that is held during a call of the WAL or
+//! the store.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +17,8 @@ use crate::monitor::Monitor;
 
 const TICK: Duration = Duration::from_millis(250);
 
-/// A call that lasts this long hangs. A write to the WAL has at most two fsyncs, so one second for each is only slow.
+/// A call that lasts this long counts as hung. A write to the WAL has at most two fsyncs, so a disk
+/// that takes one second for each counts only as slow.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Monitor {

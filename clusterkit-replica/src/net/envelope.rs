@@ -1,4 +1,5 @@
-//! The requests and responses between nodes. Their encoding is pinned by golden files: see `protocol::formats`.
+//! The requests and responses between nodes. Their encoding is pinned by golden files: see
+//! `protocol::formats`.
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
@@ -28,7 +29,8 @@ pub(crate) enum Request {
         /// The last position in its log.
         last: Position,
     },
-    /// Requests a chunk of a snapshot; 0 is the first one. Without a stage, the snapshot is for reconciliation.
+    /// Requests a chunk of a snapshot; 0 is the first one. Without a stage, the snapshot is for
+    /// reconciliation.
     Copy {
         partition: PartitionId,
         stage: Option<StageId>,
@@ -37,7 +39,8 @@ pub(crate) enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_for_comparison: bool,
     },
-    /// A reconciling primary requests the last log position of these partitions, each with its epoch.
+    /// A reconciling primary requests the last log position of these partitions, each with its
+    /// epoch.
     Compare(Vec<(PartitionId, Epoch)>),
     /// Requests the entries after a position.
     After(PartitionId, Position),
@@ -45,11 +48,12 @@ pub(crate) enum Request {
     Newest(PartitionId),
     /// A reconciling primary asks which of these replicas have lost no entries.
     Intact(Vec<PartitionId>),
-    /// An encoded request for a member that the sender does not reach.
+    /// An encoded request that the receiver should relay to a member that the sender cannot reach.
     Relay { to: RaftId, request: Bytes },
     /// An encoded request that the sender relays.
     Relayed { from: RaftId, request: Bytes },
-    /// The primary's log cannot continue these replicas. Each comes with the primary's epoch and applied position.
+    /// These replicas cannot catch up from the primary's log. Each comes with the primary's epoch
+    /// and applied position.
     Stranded(Vec<(PartitionId, Epoch, Position)>),
     /// Several replicas ask to follow this primary.
     FollowAll(Vec<Follow>),
@@ -87,6 +91,7 @@ pub(crate) enum Response {
     GivenUp(Vec<PartitionId>),
     /// For each replica, the epoch of the primary that it follows.
     FollowingAll(Vec<Result<Epoch, NotFollowed>>),
-    /// `None`: the primary no longer knows.
+    /// Whether the position is part of the primary's history, or `None` if the primary no longer
+    /// knows.
     HasPassed(Option<bool>),
 }

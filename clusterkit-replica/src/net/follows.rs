@@ -1,6 +1,8 @@
-//! Batches the requests with which replicas ask to follow their primaries: one request in flight for each peer.
+//! Batches the requests with which replicas ask to follow their primaries: one request in flight
+//! for each peer.
 //!
-//! A node that restarts asks once for each of its partitions. `replication::catch_up` makes the requests.
+//! A node that restarts sends one such request for each of its partitions. `replication::catch_up`
+//! makes the requests.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -14,12 +16,12 @@ use crate::net::{Peers, QueuedFollow};
 /// The most partitions in one request, and in the queue for the next one.
 const BATCH_PARTITIONS: usize = 512;
 
-/// The timeout of a batch. The next one waits for it.
+/// The timeout of a batch. The next batch waits until this one has ended.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Asks `primary` to replicate to this node. If the batch fails, the request is sent alone, with
-    /// its own `timeout`. A repeated request does no harm.
+    /// Asks `primary` to replicate to this node. If the batch fails, the request is sent alone,
+    /// with its own `timeout`. A repeated request does no harm.
     pub(crate) async fn request_follow(
         self: &Arc<Self>,
         primary: RaftId,

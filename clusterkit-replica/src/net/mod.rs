@@ -1,7 +1,7 @@
 //! [`Peers`]: the messages between nodes, and the ways to send them.
 //!
-//! This folder owns the outbox and the queue of requests to follow for each peer. It uses only the `Host`,
-//! and touches no replica: `replication` decides what is sent, and handles what arrives.
+//! This folder owns, for each peer, the outbox and the queue of follow requests. It uses only the
+//! `Host`, and touches no replica: `replication` decides what is sent, and handles what arrives.
 
 pub(crate) mod envelope;
 mod follows;
@@ -24,7 +24,7 @@ use self::outbox::Outbox;
 use crate::host::Host;
 use crate::protocol::NotFollowed;
 
-/// A request to follow a primary that waits for the next batch, and the channel for its result: see `follows`.
+/// A follow request that waits for the next batch, and the channel for its result: see `follows`.
 type QueuedFollow = (Follow, oneshot::Sender<Result<Epoch, NotFollowed>>);
 
 type StartSender = Box<dyn Fn(RaftId, Arc<Outbox>) + Send + Sync>;
@@ -56,7 +56,8 @@ impl Peers {
         relay::send(&self.host, to, request, timeout).await
     }
 
-    /// Sets what starts the task of each new outbox. `start` must hold no strong reference to this value.
+    /// Sets the function that starts the task of each new outbox. `start` must hold no strong
+    /// reference to this value.
     pub(crate) fn on_new_outbox(
         &self,
         start: impl Fn(RaftId, Arc<Outbox>) + Send + Sync + 'static,

@@ -1,4 +1,5 @@
-//! [`Outbox`]: what waits to be sent to one peer, and whether that peer responds. `replication::sender` empties it.
+//! [`Outbox`]: what waits to be sent to one peer, and whether that peer responds.
+//! `replication::sender` empties it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,7 +7,7 @@ use clusterkit_core::time::Instant;
 
 use crate::rt::queue::PartitionQueue;
 
-/// In place of a time: no request is outstanding.
+/// The value of `requested_at` while no request is outstanding.
 const RESPONSIVE: u64 = u64::MAX;
 
 pub(crate) struct Outbox {

@@ -1,5 +1,5 @@
-//! Questions to another node that change no replica: about its states, its change feeds and the answers that it
-//! remembers. Their encoding is pinned by golden files: see `protocol::formats`.
+//! Queries to another node that change no replica: about its states, its change feeds and the
+//! answers that it remembers. Their encoding is pinned by golden files: see `protocol::formats`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,11 +26,12 @@ pub(crate) enum Query {
     State(String),
     /// The changes of the state with this name.
     Changes(String, Vec<Wanted>),
-    /// The version of that state's history, once it differs from this one or a while has passed.
+    /// The version of the named state's history, once it differs from the given version or a
+    /// timeout has expired.
     Version(String, u64),
     /// The write with this request id.
     Write(PartitionId, IdHash),
-    /// How the entries of this partition have ended, and whether the node reads this entry.
+    /// The outcomes of this partition's entries, and whether the node can read the given entry.
     Outcomes(PartitionId, Option<Bytes>),
     /// The changes of the state with this name up to these positions.
     Older(String, BTreeMap<PartitionId, Position>),
@@ -42,9 +43,9 @@ pub(crate) enum Query {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum QueryReply {
-    /// The node has the state. True: the cluster may have data of it.
+    /// The node has the state. The flag tells whether the cluster may have data of that state.
     State(bool),
-    /// What the partitions with news have, and whether there may be more.
+    /// The result for each partition that has something to report, and whether there may be more.
     Changes(BTreeMap<PartitionId, Found>, bool),
     Version(u64),
     Write(Remembered),

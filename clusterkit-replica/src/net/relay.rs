@@ -1,7 +1,7 @@
 //! Sends requests to other members: directly, or through a third member while the link is broken.
 //!
-//! Two replicas that cannot reach each other may both be needed: for `min_in_sync`, or because only one of them has an
-//! operation that a quorum acknowledged. The node finds the relay.
+//! Two replicas that cannot reach each other may both be needed: for `min_in_sync`, or because only
+//! one of them has an operation that a quorum acknowledged. The node finds the relay.
 //!
 //! The target trusts the relay about who the sender is. A member is trusted with the data anyway.
 
@@ -19,7 +19,8 @@ use crate::net::envelope::{PROTOCOL, Request, Response};
 /// How long a relay waits for the target.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends `request` to the member `to`. Fails as soon as a better route is found: the caller repeats it.
+/// Sends `request` to the member `to`. Fails as soon as a better route is found, and the caller
+/// then repeats the request.
 pub(super) async fn send(
     host: &Host,
     to: RaftId,

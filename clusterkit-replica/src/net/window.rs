@@ -1,10 +1,13 @@
-//! [`Window`]: the flow control of the requests with entries for one peer. `replication::sender` sends them.
+//! [`Window`]: the flow control for the append requests to one peer. `replication::sender` sends
+//! them.
 //!
-//! A fast peer has one request in flight. Entries that accumulate meanwhile go with the next one, so batching needs no
-//! timer. A slow or far peer has several, spread over its response time, so that a write waits for that time only once.
+//! A fast peer has one request in flight. Entries that accumulate meanwhile go with the next
+//! request, so batching needs no timer. A slow or distant peer has several requests in flight,
+//! spread over its response time, so that a write waits for that time only once.
 //!
-//! A peer that merely has a queue is not slow: smaller batches would take more CPU, and lengthen that queue. Some of its
-//! responses are still quick, which tells the two apart.
+//! A peer that merely has a queue does not count as slow: smaller batches would take more CPU, and
+//! lengthen that queue. Some of its responses are still quick, which distinguishes it from a slow
+//! peer.
 
 use std::time::Duration;
 
@@ -13,20 +16,21 @@ use clusterkit_core::time::Instant;
 /// The most requests in flight. Each one takes a connection.
 const REQUESTS_MAX: u32 = 8;
 
-/// The size of all requests in flight, in bytes.
+/// The limit on the total size of all requests in flight, in bytes.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The most partitions in one request, and half of those in flight, so that a peer responds in time even when it gets
-/// thousands of replicas at once.
+/// The maximum number of partitions in one request; twice as many may be in flight. The limit lets
+/// a peer respond in time even when it gets thousands of replicas at once.
 const BATCH_PARTITIONS: usize = 256;
 
-/// The shortest time between two requests in flight. Smaller batches would cost more than they gain.
+/// The shortest time between two requests in flight. Smaller batches would cost more than they
+/// gain.
 const SPACING_MIN: Duration = Duration::from_millis(5);
 
-/// A response within this time leaves no room for a second request.
+/// A response within this time counts as quick: it leaves no time to send a second request.
 const QUICK: Duration = SPACING_MIN.saturating_mul(2);
 
-/// For so long after a quick response, slower ones are put down to queueing.
+/// For this long after a quick response, slower responses are attributed to queueing.
 const QUICK_MEMORY: Duration = Duration::from_secs(1);
 
 /// The backoff before a request that has failed or was rejected is retried.
@@ -34,13 +38,13 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    /// The requests in flight with the time of their sending, the oldest first.
+    /// The requests in flight, each with the time at which it was sent, the oldest first.
     requests: Vec<(Instant, BatchSize)>,
     /// A moving average.
     response_time: Duration,
-    /// Until then, the peer has one request in flight.
+    /// Until this time, the peer counts as fast, and has only one request in flight.
     fast_until: Instant,
-    /// When the oldest request that has failed since the last response was sent.
+    /// The send time of the oldest request that has failed since the last response.
     failing_since: Option<Instant>,
     backoff_until: Instant,
 }
@@ -128,7 +132,8 @@ mod tests {
         bytes: 100,
     };
 
-    /// Returns when requests of `size` are sent, in milliseconds, until the window of a peer with this delay is full.
+    /// Returns when requests of `size` are sent, in milliseconds, until the window of a peer with
+    /// this delay is full.
     fn burst(response_ms: u64, size: BatchSize) -> Vec<u64> {
         let mut window = Window {
             response_time: Duration::from_millis(response_ms),

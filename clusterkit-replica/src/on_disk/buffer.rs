@@ -1,7 +1,9 @@
-//! [`Buffer`]: the write buffer (memtable) of an [`OnDisk`](crate::OnDisk) store. Sans-IO; `database` flushes it.
+//! [`Buffer`]: the write buffer (memtable) of an [`OnDisk`](crate::OnDisk) store. Sans-IO;
+//! `database` flushes it.
 //!
-//! A flush *freezes* the changes of a few partitions, and writes them in key order. Later changes go to a new layer above
-//! the frozen one, so they do not wait. A read looks at both layers, and then at the file.
+//! A flush *freezes* the changes of a few partitions, and writes them in key order. Later changes
+//! go to a new layer above the frozen one, so they do not wait. A read looks at both layers, and
+//! then at the file.
 
 use std::collections::BTreeMap;
 use std::iter::from_fn;
@@ -18,17 +20,19 @@ use crate::position::Position;
 /// What a change takes in memory besides its key and its value.
 const CHANGE_BYTES: usize = 112;
 
-/// What a partition adds to a flush at least: one page.
+/// The minimum that a partition adds to a flush: one page.
 const PARTITION_MIN_BYTES: usize = 4 << 10;
 
-/// A partition is flushed in one transaction, so it is due at this size, however much room the buffer has.
+/// A partition is flushed in one transaction, so its flush is due at this size, however much room
+/// the buffer has.
 const PARTITION_MAX_BYTES: usize = 2 << 20;
 
-/// A partition is also due when scans have skipped so many bytes of deleted records, which takes about as long as a
-/// flush. Otherwise a queue would pass all its tombstones to find each next item.
+/// A partition's flush is also due when scans have skipped this many bytes of deleted records,
+/// which takes about as long as a flush. Otherwise an application that keeps a queue would scan all
+/// its tombstones to find each next item.
 const SKIPPED_MAX_BYTES: usize = 8 << 20;
 
-/// What a skipped tombstone counts for, besides the record that it hides.
+/// The number of bytes that a skipped tombstone counts as, in addition to the record that it hides.
 const TOMBSTONE_BYTES: usize = 1 << 10;
 
 #[derive(Default)]
@@ -46,7 +50,8 @@ struct Layers {
     frozen: Option<Frozen>,
     /// The last operation in `active`, if it has any.
     position: Option<Position>,
-    /// Why `frozen` could not be written. The partition stays readable, and takes no further operation.
+    /// Why `frozen` could not be written. The partition stays readable, and takes no further
+    /// operation.
     fault: Option<Fault>,
 }
 
@@ -76,7 +81,8 @@ impl Buffer {
             .collect()
     }
 
-    /// Returns whether `partition` has operations that the file lacks, or why they cannot be flushed.
+    /// Returns whether `partition` has operations that the file lacks, or why they cannot be
+    /// flushed.
     pub(super) fn is_dirty(&self, partition: PartitionId) -> Result<bool, Fault> {
         let layers = self.partitions.get(&partition);
         layers.map_or(Ok(false), |layers| {
@@ -93,7 +99,7 @@ impl Buffer {
     ) -> Result<(), Fault> {
         self.is_dirty(partition)?;
         let layers = self.partitions.entry(partition).or_default();
-        // This copies the layer only if a snapshot has it.
+        // This copies the layer only if a snapshot shares it.
         let active = Arc::make_mut(&mut layers.active);
         self.bytes -= active.bytes;
         for (key, value) in changes.records {
@@ -104,7 +110,7 @@ impl Buffer {
         Ok(())
     }
 
-    /// Returns the partitions that can be flushed, from `first` on and around.
+    /// Returns the partitions that can be flushed, starting at `first` and wrapping around.
     fn in_turn(&self, first: PartitionId) -> impl Iterator<Item = (PartitionId, &Changes)> {
         let all = self
             .partitions
@@ -114,7 +120,8 @@ impl Buffer {
             .map(|(partition, layers)| (*partition, &*layers.active))
     }
 
-    /// Returns the partition with which a flush should begin, if one is due or the buffer has more than `max_bytes`.
+    /// Returns the partition with which a flush should begin, if one is due or the buffer has more
+    /// than `max_bytes`.
     pub(super) fn due(&self, max_bytes: usize) -> Option<PartitionId> {
         let candidates = || self.in_turn(PartitionId(self.next));
         let urgent = candidates().find(|(_, changes)| {
@@ -128,7 +135,8 @@ impl Buffer {
         )
     }
 
-    /// Freezes partitions from `first` on, until they have `enough_bytes`. One that is frozen already stays as it is.
+    /// Freezes partitions from `first` on, until they have `enough_bytes`. A partition that is
+    /// already frozen stays as it is.
     pub(super) fn freeze(&mut self, first: PartitionId, enough_bytes: usize) {
         let mut chosen = Vec::new();
         let mut bytes = 0;
@@ -201,7 +209,7 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Returns the change that it has replaced.
+    /// Sets the change of `key`, and returns the change that it replaces.
     pub(super) fn set(&mut self, key: Arc<[u8]>, value: Change) -> Option<Change> {
         let key_bytes = key.len();
         self.bytes += Self::size(key_bytes, value.as_deref());
@@ -210,7 +218,7 @@ impl Changes {
         Some(replaced)
     }
 
-    /// Takes the change of `key` back.
+    /// Removes the change of `key`.
     pub(super) fn forget(&mut self, key: &[u8]) {
         if let Some(change) = self.records.remove(key) {
             self.bytes -= Self::size(key.len(), change.as_deref());
@@ -237,7 +245,8 @@ impl Changes {
         self.bytes - CHANGE_BYTES * self.records.len()
     }
 
-    /// Returns the records of `older`, a scan from `start` on, with these changes.
+    /// Returns the records of `older`, which is a scan from `start` on, with these changes applied
+    /// to them.
     pub(super) fn overlay<'a>(&'a self, start: &[u8], older: Scan<'a>) -> Scan<'a> {
         planted!(ScanSkipsBuffer => return older);
         let newer = self

@@ -1,8 +1,9 @@
-//! [`Database`]: the redb file of an [`OnDisk`](crate::OnDisk) store, with the tables of `records` for each partition,
-//! and their positions.
+//! [`Database`]: the redb file of an [`OnDisk`](crate::OnDisk) store, with the tables of `records`
+//! for each partition, and their positions.
 //!
-//! The WAL makes operations durable, so they only change the `buffer`. A flush writes some partitions with their
-//! positions, in one transaction with an fsync. After a crash, the WAL replays the rest.
+//! The WAL makes operations durable, so an operation only changes the `buffer`. A flush writes some
+//! partitions with their positions, in one transaction with an fsync. After a crash, the rest is
+//! replayed from the WAL.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -28,10 +29,12 @@ use crate::position::Position;
 use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
 
-/// A flush takes further partitions while it has fewer bytes. The fsyncs of the WAL wait behind that of a flush.
+/// A flush takes further partitions until it has this many bytes. It is kept small because the
+/// fsyncs of the WAL wait behind the fsync of a flush.
 const FLUSH_BYTES: usize = 1 << 20;
 
-/// For the same reason, one in so many pages of snapshots gets an fsync.
+/// The number of snapshot pages that are written per fsync. It is kept small because the fsyncs of
+/// the WAL wait behind that fsync.
 const UNSYNCED_PAGES_MAX: usize = 4;
 
 /// The file is compacted only after this many bytes were deleted or overwritten.
@@ -55,12 +58,13 @@ pub(super) struct Database {
     directory: Arc<dyn Directory>,
     /// Exclusive while the file is compacted or reopened.
     database: RwLock<Opened>,
-    /// Locked for the whole of each write transaction, and before `database`.
+    /// Locked for the whole of each write transaction. This lock is taken before the lock of
+    /// `database`.
     writer: Mutex<Writer>,
-    /// Neither is locked during IO.
+    /// Neither `buffer` nor `kept` is locked during IO.
     buffer: Mutex<Buffer>,
     kept: Mutex<BTreeMap<PartitionId, Position>>,
-    /// The size of the buffer, and also that of redb's cache, in bytes.
+    /// The capacity of the buffer, in bytes. redb's cache has the same size.
     capacity: usize,
     pub(super) damage: Damage,
     /// Dropping it releases the lock, after `database` was closed.
@@ -102,7 +106,8 @@ impl Database {
         let found = directory.open(&name)?;
         let is_new = found.is_none();
         let file = found.map_or_else(|| directory.create(&new_name), Ok)?;
-        // A process that was killed may have left writes that it did not sync. Later ones depend on them.
+        // A process that was killed may have left writes that it did not sync. Later writes depend
+        // on them.
         file.sync()?;
         let mut database = Opened::new(file, capacity)?;
         let durable = add_checksums(database.get_mut()?)?;
@@ -117,7 +122,8 @@ impl Database {
             database: RwLock::new(database),
             writer: Mutex::new(Writer {
                 unsynced_pages: 0,
-                // Nothing tells what earlier processes have deleted.
+                // It is unknown how much earlier processes have deleted, so assume that a
+                // compaction is worthwhile.
                 freed_bytes: RECLAIM_MIN_BYTES,
             }),
             buffer: Mutex::default(),
@@ -148,11 +154,12 @@ impl Database {
         self.positions().get(&partition).copied()
     }
 
-    /// Calls `read` with the current data of `partition`. A compaction waits for that call, and fails while the view
-    /// lives longer.
+    /// Calls `read` with the current data of `partition`. A compaction of the file waits for that
+    /// call, and fails for as long as the view outlives the call.
     pub(super) fn view<T>(&self, partition: PartitionId, read: impl FnOnce(DiskView) -> T) -> T {
         let database = self.database();
-        // Under one lock, so that the file has no later operation than the layers, and lacks no earlier one.
+        // The layers and the read transaction are taken under one lock, so that the file has no
+        // operation later than the layers, and lacks no earlier operation.
         let buffer = self.buffer();
         let layers = buffer.layers(partition);
         let transaction = guarded(|| Ok(database.get()?.begin_read()?));
@@ -175,7 +182,8 @@ impl Database {
         ))
     }
 
-    /// Runs `work`, the operations up to `position`, and buffers its changes. Waits for a flush only if the buffer is full.
+    /// Runs `work`, which applies the operations up to `position`, and buffers its changes. Waits
+    /// for a flush only if the buffer is full.
     pub(super) fn apply<T>(
         &self,
         partition: PartitionId,
@@ -212,7 +220,8 @@ impl Database {
         Ok(())
     }
 
-    /// Flushes `partition`. The next ones share its fsync, because a WAL compaction asks for them next.
+    /// Flushes `partition`. The following partitions share its fsync, because a WAL compaction asks
+    /// for them next.
     pub(super) fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
         if self.buffer().is_dirty(partition)? {
             self.flush_from(&mut self.writer(), partition, FLUSH_BYTES)?;
@@ -233,7 +242,8 @@ impl Database {
         self.flush_frozen(writer)
     }
 
-    /// A damaged partition stays in the buffer, and is no error.
+    /// Writes the frozen changes. A damaged partition stays in the buffer, and does not cause an
+    /// error.
     fn flush_frozen(&self, writer: &mut Writer) -> Result<(), StoreError> {
         let mut group = self.buffer().frozen();
         let written = self.write_frozen(writer, &mut group);
@@ -247,7 +257,8 @@ impl Database {
         written
     }
 
-    /// Writes `group` in one transaction. Starts over without each partition that turns out to be damaged.
+    /// Writes `group` in one transaction. Starts over without each partition that turns out to be
+    /// damaged.
     fn write_frozen(&self, writer: &mut Writer, group: &mut Vec<Frozen>) -> Result<(), StoreError> {
         while !group.is_empty() {
             let transaction = self.begin_write()?;
@@ -280,7 +291,8 @@ impl Database {
         Ok(())
     }
 
-    /// Runs `work` on the tables of `partition`, past the buffer. Without a `position`, it adds a page of a snapshot.
+    /// Runs `work` directly on the tables of `partition`, bypassing the buffer. Without a
+    /// `position`, `work` adds a page of a snapshot.
     pub(super) fn write<T>(
         &self,
         partition: PartitionId,
@@ -351,7 +363,8 @@ impl Database {
 
     /// Deletes `partition`, durably: a compaction may drop the record of the deletion from the WAL.
     pub(super) fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
-        // Each start clears all partitions that are elsewhere. A partition with a position has tables.
+        // Each start clears all partitions that are placed on other nodes, so skip the write for an
+        // absent partition. A partition with a position always has tables.
         if !self.view(partition, |view| view.is_absent()) {
             let mut writer = self.writer();
             let transaction = self.begin_write()?;
@@ -374,7 +387,8 @@ impl Database {
         Ok(())
     }
 
-    /// Moves the records to the start of the file, and truncates it. All other calls wait meanwhile.
+    /// Moves the records to the start of the file, and truncates it. All other calls wait
+    /// meanwhile.
     pub(super) fn reclaim_space(&self) -> Result<(), StoreError> {
         let mut writer = self.writer();
         if writer.freed_bytes < RECLAIM_MIN_BYTES {
@@ -404,7 +418,8 @@ impl Database {
         Ok(())
     }
 
-    /// Empties the cache of redb, which only reopening the file does. All other calls wait meanwhile.
+    /// Empties the cache of redb by reopening the file, which is the only way to do so. All other
+    /// calls wait meanwhile.
     pub(super) fn drop_cache(&self) -> Result<(), StoreError> {
         let _writer = self.writer();
         let mut database = self
@@ -419,7 +434,8 @@ impl Database {
             .open(&self.name)?
             .ok_or_else(|| format!("{} is missing", self.name))?;
         self.guarded(|| commit_durably(database.get()?.begin_write()?))?;
-        // Closing writes to the file, so it must come first.
+        // Closing writes to the file, so the old database must be closed before the new one is
+        // opened.
         *database = Opened::default();
         let opened = self.guarded(|| Opened::new(file, self.capacity));
         *database =
@@ -432,7 +448,7 @@ impl Database {
         self.guarded(|| Ok(self.database().get()?.begin_write()?))
     }
 
-    /// Runs `call`, whose fault concerns the whole file.
+    /// Runs `call`, and treats any fault of it as a fault of the whole file.
     fn guarded<T>(&self, call: impl FnOnce() -> Result<T, Fault>) -> Result<T, StoreError> {
         let result = guarded(call).inspect_err(|fault| self.damage.note_io_error(fault));
         result.map_err(|fault| {
@@ -500,8 +516,8 @@ fn open_existing<K: Key + 'static, V: Value + 'static>(
     }
 }
 
-/// Deletes `table`, which `before` has. If its structure is damaged, it is only renamed: the deletion could free pages
-/// of other tables.
+/// Deletes `table`, whose structure is first checked through `before`. If the structure is damaged,
+/// the table is only renamed: the deletion could free pages of other tables.
 fn discard<K: Key + 'static, V: Value + 'static>(
     before: &ReadTransaction,
     transaction: &WriteTransaction,
@@ -530,7 +546,7 @@ fn discard<K: Key + 'static, V: Value + 'static>(
     Ok(())
 }
 
-/// Commits `transaction` with an fsync, which makes all earlier ones durable too.
+/// Commits `transaction` with an fsync, which makes all earlier transactions durable too.
 pub(super) fn commit_durably(mut transaction: WriteTransaction) -> Result<(), Fault> {
     // Otherwise a start after a crash would read the whole file.
     transaction.set_quick_repair(true);

@@ -16,8 +16,9 @@ thread_local! {
     static CHECKS_LEAVES: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs the first `commit` on a file, which must change no table, and refuses the malformed leaves that it reads. With one
-/// of those in its list of freed pages, redb would panic again while it unwinds, and so abort the process.
+/// Runs the first `commit` on a file, and refuses any malformed leaf that it reads. The commit must
+/// change no table. With a malformed leaf in its list of freed pages, redb would panic again while
+/// it unwinds, and so abort the process.
 pub(super) fn with_checked_leaves(commit: impl FnOnce() -> Result<(), Fault>) -> Result<(), Fault> {
     CHECKS_LEAVES.set(true);
     let result = guarded(commit);
@@ -25,7 +26,8 @@ pub(super) fn with_checked_leaves(commit: impl FnOnce() -> Result<(), Fault>) ->
     result
 }
 
-/// A leaf of redb's own tables begins with its number of entries, and the offset at which each key or value ends.
+/// A leaf of redb's own tables begins with its number of entries, and the offset at which each key
+/// or value ends.
 fn is_malformed_leaf(page: &[u8]) -> bool {
     let [LEAF, _, low, high, rest @ ..] = page else {
         return false;
@@ -92,7 +94,8 @@ impl StorageBackend for Backend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         match self.0.read(offset, out) {
-            // Only a damaged pointer leads there. After an error, redb would refuse all partitions.
+            // Only a damaged pointer leads past the end of the file. Return zeros, because after an
+            // error redb would refuse all partitions.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => out.fill(0),
             read => read?,
         }

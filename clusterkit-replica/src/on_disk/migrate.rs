@@ -1,7 +1,8 @@
-//! Gives checksums to the records that a build without them has written.
+//! Adds checksums to the records that were written by a build without checksums.
 //!
-//! Such a build changes the position of a partition, but not the position up to which its checksums are valid. The
-//! records themselves stay as they are, so a start that is interrupted here continues with the partitions that are left.
+//! Such a build changes the position of a partition, but not the position up to which its checksums
+//! are valid. The records themselves stay as they are, so a start that is interrupted here
+//! continues with the partitions that are left.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +20,8 @@ const BATCH_RECORDS: usize = 4_096;
 /// An fsync follows after this many records.
 const UNSYNCED_MAX: usize = 64 * BATCH_RECORDS;
 
-/// Brings all checksums up to date, except for the last fsync. Returns the position of each partition.
+/// Brings all checksums up to date, but leaves the final fsync to the caller. Returns the position
+/// of each partition.
 pub(super) fn add_checksums(
     database: &mut redb::Database,
 ) -> Result<BTreeMap<PartitionId, Position>, Fault> {

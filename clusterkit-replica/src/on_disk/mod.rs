@@ -1,7 +1,9 @@
-//! [`OnDisk`]: a [`Store`] for data that is larger than memory. `database` has its file, `buffer` the newest
-//! changes, `records` the checksums, and `view` and `transaction` what the application sees of it.
+//! [`OnDisk`]: a [`Store`] for data that is larger than memory. `database` manages its file,
+//! `buffer` holds the newest changes, and `records` keeps the checksums. `view` and `transaction`
+//! are what the application sees of the store.
 //!
-//! This folder owns its database file. The rest of the crate reaches it only as a [`Store`], and it touches no replica.
+//! This folder owns its database file. The rest of the crate reaches it only as a [`Store`], and it
+//! touches no replica.
 
 mod buffer;
 mod database;
@@ -43,20 +45,25 @@ use crate::store::buffer::WriteBuffer;
 use crate::store::internals::StoreInternals;
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError, catch_apply};
 
-/// The first byte of a page. Records follow, each as key and value with a big-endian length of 32 bits before both.
+/// The first byte of a page. Records follow, each as a key and a value, both of which are preceded
+/// by their own big-endian length of 32 bits.
 const PAGE_FORMAT: u8 = 0x81;
 
-/// How many hashes of changes wait for the node. It takes them after each batch, which is smaller.
+/// The maximum number of effect hashes that are kept until the node collects them. The node
+/// collects them after each batch, and a batch has fewer operations than this.
 const EFFECTS_MAX: usize = 1_024;
 
-/// The hash of the records that each of the last operations has changed.
+/// For each of the last operations, the hash of the records that it has changed.
 type Effects = VecDeque<(PartitionId, Position, u64)>;
 
-/// A replicated state machine whose data is an ordered map of byte strings for each partition, in an [`OnDisk`] store.
+/// A replicated state machine whose data is an ordered map of byte strings for each partition, in
+/// an [`OnDisk`] store.
 ///
-/// [`Self::apply`] must be deterministic, as for a [`State`](crate::State). An operation that panics or rejects changes nothing.
+/// [`Self::apply`] must be deterministic, as for a [`State`](crate::State). An operation that
+/// panics or rejects changes nothing.
 pub trait DiskState: 'static {
-    /// An operation that changes the data. Use `bytes::Bytes` for binary data: see [`Error::TooLarge`].
+    /// An operation that changes the data. Use `bytes::Bytes` for binary data: see
+    /// [`Error::TooLarge`].
     type Op: Serialize + DeserializeOwned + Send + 'static;
     /// The result of an operation, which is returned to the writer.
     type Answer: Send + 'static;
@@ -69,20 +76,23 @@ pub trait DiskState: 'static {
         0
     }
 
-    /// Converts the `data` of a partition, in one transaction: see [`State::upgrade`](crate::State::upgrade).
+    /// Converts the `data` of a partition, in one transaction: see
+    /// [`State::upgrade`](crate::State::upgrade).
     fn upgrade(_data: &mut Transaction<'_>, _from: u32, _to: u32) {}
 
-    /// Applies the next operation to the `data` of its partition. A crash keeps all of its changes or none.
+    /// Applies the next operation to the `data` of its partition. A crash keeps all of its changes
+    /// or none.
     fn apply(data: &mut Transaction<'_>, write: Write<Self::Op>) -> Self::Answer;
 
-    /// Returns whether this application can have written the record. A restore refuses a backup with other records, which
-    /// are those of another application. The default is true.
+    /// Returns whether this application could have written the record. A restore refuses a backup
+    /// with any other record, because that backup is from another application. The default is true.
     fn is_own_record(_key: &[u8], _value: &[u8]) -> bool {
         true
     }
 
-    /// Puts the records for one `page` of another store's backup into `data`, which is empty. A service that has outgrown
-    /// its memory can then restore its backup: [`InMemory::decode`](crate::InMemory::decode) reads the page.
+    /// Puts the records for one `page` of another store's backup into `data`, which is empty. A
+    /// service that has outgrown its memory can then restore its backup:
+    /// [`InMemory::decode`](crate::InMemory::decode) reads the page.
     ///
     /// # Errors
     /// The page cannot be converted, which is the default. The restore is refused.
@@ -95,21 +105,24 @@ pub trait DiskState: 'static {
         )
     }
 
-    /// Returns whether `op` only removes data: see [`State::is_delete`](crate::State::is_delete). The default is false.
+    /// Returns whether `op` only removes data: see [`State::is_delete`](crate::State::is_delete).
+    /// The default is false.
     fn is_delete(_op: &Self::Op) -> bool {
         false
     }
 
-    /// Returns the next timer of the partition with this `data`: see [`State::next_timer`](crate::State::next_timer).
-    /// Keys that begin with the big-endian time make it the first one of a scan. The default is `None`.
+    /// Returns the next timer of the partition with this `data`: see
+    /// [`State::next_timer`](crate::State::next_timer). If the keys of timers begin with the
+    /// big-endian time, the next timer is the first record of a scan. The default is `None`.
     ///
     /// # Errors
-    /// That of `data`. The node then replaces the replica, or stops.
+    /// An error from reading `data`. The node then replaces the replica, or stops.
     fn next_timer(_data: &DiskView) -> Result<Option<(UnixMillis, Self::Op)>, Error> {
         Ok(None)
     }
 
-    /// Returns a batch of timers: see [`State::due_timers`](crate::State::due_timers). The default returns none.
+    /// Returns a batch of timers: see [`State::due_timers`](crate::State::due_timers). The default
+    /// returns none.
     ///
     /// # Errors
     /// As [`Self::next_timer`].
@@ -121,19 +134,21 @@ pub trait DiskState: 'static {
         Ok(Vec::new())
     }
 
-    /// Returns whether a partition keeps this record when a backup is restored into more partitions: usually
-    /// `Some(belongs(routing_key))`. The default is `None`: the state cannot be [split](crate::State::retain_keys).
+    /// Returns whether a partition keeps this record when a backup is restored into more
+    /// partitions: usually `Some(belongs(routing_key))`. The default is `None`: the state cannot be
+    /// [split](crate::State::retain_keys).
     fn retain_keys(_key: &[u8], _value: &[u8], _belongs: &dyn Fn(&[u8]) -> bool) -> Option<bool> {
         None
     }
 }
 
-/// A durable [`Store`] that keeps all partitions in one [redb](https://docs.rs/redb) file, `replica.store`.
+/// A durable [`Store`] that keeps all partitions in one [redb](https://docs.rs/redb) file,
+/// `replica.store`.
 ///
-/// Its memory does not grow with the data: see [`Options::store_memory`].
-/// Read it with [`Replica::read_blocking`](crate::Replica::read_blocking). All
-/// nodes of a cluster must use the same kind of store. Every record has a checksum: a damaged replica is never used, and
-/// is fetched again from another node.
+/// Its memory does not grow with the data: see [`Options::store_memory`]. Read it with
+/// [`Replica::read_blocking`](crate::Replica::read_blocking). All nodes of a cluster must use the
+/// same kind of store. Every record has a checksum: a damaged replica is never used, and is fetched
+/// again from another node.
 ///
 /// # Examples
 /// ```
@@ -190,7 +205,8 @@ impl<T: DiskState> OnDisk<T> {
     /// Opens the store in the data directory of `options`, and creates both if they are missing.
     ///
     /// # Errors
-    /// [`Error::Start`] when `options` are invalid, or the file is in use, damaged or cannot be written.
+    /// [`Error::Start`] when `options` are invalid, or the file is in use, damaged or cannot be
+    /// written.
     ///
     /// # Cancel safety
     /// If the future is dropped, the file may stay in use for a moment.
@@ -198,8 +214,9 @@ impl<T: DiskState> OnDisk<T> {
         Self::open_named(options, DEFAULT).await
     }
 
-    /// Opens the store of the [state](crate::states::ReplicaBuilder::state) `name`, which is the file
-    /// `replica.<name>.store`. That of the state `default` is the one of [`Self::open`].
+    /// Opens the store of the [state](crate::states::ReplicaBuilder::state) `name`, which is the
+    /// file `replica.<name>.store`. For the state `default`, this is the store that [`Self::open`]
+    /// opens.
     ///
     /// # Errors
     /// As [`Self::open`], and when `name` is invalid.
@@ -270,7 +287,8 @@ impl<T: DiskState> Store for OnDisk<T> {
                 data.run(|data| T::upgrade(data, from, to))
             }))
         };
-        // Within the transaction, a panic would count as damage of the file.
+        // The panic is caught and resumed outside the transaction, because within it a panic would
+        // count as damage to the file.
         if let Err(panic) = self.database.write(partition, Some(position), |records| {
             Transaction::on(Target::File(Box::new(records)), upgrade)
         })? {
@@ -469,7 +487,8 @@ impl<T> StoreInternals for OnDisk<T> {
     }
 }
 
-/// Declares that the timers of `store` delete request ids: see [`StoreInternals::timers_forget_ids`].
+/// Declares that the timers of `store` delete request ids: see
+/// [`StoreInternals::timers_forget_ids`].
 #[must_use]
 pub fn with_timers_that_forget_ids<T>(mut store: OnDisk<T>) -> OnDisk<T> {
     store.timers_forget_ids = true;

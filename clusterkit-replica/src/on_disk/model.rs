@@ -1,4 +1,5 @@
-//! Compares an [`OnDisk`] store and its write buffer with a `BTreeMap`, under seeded operations, crashes and full disks.
+//! Compares an [`OnDisk`] store and its write buffer with a `BTreeMap`, under seeded operations,
+//! crashes and full disks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,8 +1,8 @@
 //! [`Records`]: the data of one partition and its checksums, in two tables. `database` opens them.
 //!
-//! redb verifies its own checksums only when it reads the whole file. So every record has a checksum under the same key
-//! in a second table, and every read compares the two. A damaged, lost or outdated page of either table makes them
-//! disagree, also about whether a key exists.
+//! redb verifies its own checksums only when it reads the whole file. So every record has a
+//! checksum under the same key in a second table, and every read compares the two. A damaged, lost
+//! or outdated page of either table makes them disagree, also about whether a key exists.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -124,7 +124,8 @@ impl<D: ReadableTable<Raw, Raw>, C: ReadableTable<Inverted, u64>> Records<D, C> 
         })
     }
 
-    /// Returns whether `key` exists. Its value is not compared, so that a damaged one can be deleted.
+    /// Returns whether `key` exists. Its value is not compared, so that a damaged one can be
+    /// deleted.
     pub(super) fn contains(&self, key: &[u8]) -> Result<bool, Fault> {
         guarded(|| {
             let exists = self.data.get(key)?.is_some();
@@ -162,7 +163,8 @@ impl<D: ReadableTable<Raw, Raw>, C: ReadableTable<Inverted, u64>> Records<D, C> 
 }
 
 impl Writable<'_> {
-    /// Adds the `records` of a snapshot. Those that follow all other keys are appended, which is several times faster.
+    /// Adds the `records` of a snapshot. If they are sorted and follow all existing keys, they are
+    /// appended, which is several times faster.
     pub(super) fn load(&mut self, records: &[(Bytes, Bytes)]) -> Result<(), Fault> {
         guarded(|| {
             let last = self
@@ -188,7 +190,8 @@ impl Writable<'_> {
         })
     }
 
-    /// Sets the value of `key`, or deletes it. Returns the size of the record that it had.
+    /// Sets the value of `key`, or deletes it. Returns the size of the previous record, if there
+    /// was one.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<Option<usize>, Fault> {
         guarded(|| {
             let (record, expected) = match value {
@@ -209,8 +212,8 @@ impl Writable<'_> {
     }
 }
 
-/// A key that is stored with all bits inverted, and keeps its order. A fault that depends on the bit pattern then does
-/// not change both copies of a key alike.
+/// A key that is stored with all bits inverted, and keeps its order. A fault that depends on the
+/// bit pattern then does not change both copies of a key in the same way.
 #[derive(Debug)]
 pub(super) struct Inverted;
 

@@ -102,8 +102,8 @@ fn two_versions() -> [Vec<u8>; 2] {
     })
 }
 
-/// Reads and changes everything in `file`, and replaces the damaged partitions. Returns how many there were, or `None`
-/// if the whole file is refused.
+/// Reads and changes everything in `file`, and replaces the damaged partitions. Returns how many
+/// there were, or `None` if the whole file is refused.
 fn use_and_repair(file: &[u8]) -> Option<usize> {
     let expected = data(100, "!");
     let refused = |error: StoreError| assert!(error.to_string().contains("is damaged"), "{error}");
@@ -167,7 +167,7 @@ fn no_flipped_bit_and_no_lost_or_outdated_page_changes_what_is_read() {
             page[at] ^= 1 << rng.below(8);
             page
         });
-        // An outdated header is an older file, which the WAL reveals.
+        // The header is left out: an outdated header makes an older file, which the WAL reveals.
         let outdated = old
             .get(start..start + PAGE)
             .filter(|_| start > 0)

@@ -1,4 +1,5 @@
-//! [`Transaction`]: what `apply` sees of one partition of an [`OnDisk`](crate::OnDisk) store. `view` is the same for a read.
+//! [`Transaction`]: what `apply` sees of one partition of an [`OnDisk`](crate::OnDisk) store.
+//! `view` has the counterpart for reads.
 
 use std::cell::OnceCell;
 use std::fmt;
@@ -14,15 +15,17 @@ use crate::on_disk::view::DiskView;
 
 /// The data of one partition while an operation is applied: a map of byte strings, ordered by key.
 ///
-/// If the operation panics, or answers with a [`Rejection`](crate::typed::Rejection), its changes are discarded.
+/// If the operation panics, or answers with a [`Rejection`](crate::typed::Rejection), its changes
+/// are discarded.
 ///
-/// Its methods return no errors, because the result of an operation must be the same on every replica. If the disk
-/// fails or the data is damaged, reads find nothing from then on, the transaction is rolled back, and its result is
-/// discarded.
+/// Its methods return no errors, because the result of an operation must be the same on every
+/// replica. If the disk fails or the data is damaged, reads find nothing from then on, the
+/// transaction is rolled back, and its result is discarded.
 pub struct Transaction<'a> {
     target: Target<'a>,
     failure: OnceCell<Fault>,
-    /// The keys that the current operation has set in memory, in that order, each with the change that it has replaced.
+    /// The keys that the current operation has set in memory, in that order, each with the change
+    /// that it has replaced.
     undo: Vec<(Arc<[u8]>, Option<Change>)>,
 }
 
@@ -54,7 +57,8 @@ impl<'a> Transaction<'a> {
         data.failure.into_inner().map_or(Ok(result), Err)
     }
 
-    /// Calls the application's `apply`. Returns `None` if the store has failed, whatever `apply` has made of that.
+    /// Calls the application's `apply`. Returns `None` if the store has failed, whether `apply`
+    /// then returned or panicked.
     pub(super) fn run<T>(&mut self, apply: impl FnOnce(&mut Self) -> T) -> Option<T> {
         if self.has_failed() {
             return None;
@@ -65,7 +69,8 @@ impl<'a> Transaction<'a> {
         (!self.has_failed()).then(|| answer.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
-    /// Ends an operation, and discards its changes unless they are `kept`. Returns a hash of what it has changed.
+    /// Ends an operation, and discards its changes unless `is_kept` is true. Returns a hash of what
+    /// it has changed.
     pub(super) fn end_operation(&mut self, is_kept: bool) -> u64 {
         planted!(FailureKeepsChanges => let is_kept = true);
         let Target::Memory { changes, .. } = &mut self.target else {
@@ -79,7 +84,8 @@ impl<'a> Transaction<'a> {
                 }
             }
         }
-        // The order of the changes, and the values in between, may differ on equal replicas.
+        // Hash only the final value of each key, in key order: the order of the changes, and the
+        // intermediate values, may differ on equal replicas.
         self.undo.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         self.undo.dedup_by(|one, other| one.0 == other.0);
         self.undo.drain(..).fold(0, |hash, (key, _)| {

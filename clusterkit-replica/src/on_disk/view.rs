@@ -1,4 +1,5 @@
-//! [`DiskView`]: what a read sees of one partition of an [`OnDisk`](crate::OnDisk) store. `transaction` is the same for `apply`.
+//! [`DiskView`]: what a read sees of one partition of an [`OnDisk`](crate::OnDisk) store.
+//! `transaction` has the counterpart for `apply`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,11 +13,12 @@ use crate::error::Error;
 use crate::on_disk::buffer::Changes;
 use crate::on_disk::records::{Fault, Inverted, Raw, Records, Scan, guarded};
 
-/// The data of one partition at one moment: a map of byte strings, ordered by key. Its methods block.
+/// The data of one partition at one moment: a map of byte strings, ordered by key. Its methods
+/// block.
 ///
 /// # Errors
-/// Every method returns [`Error::Damaged`] if a record does not match its checksum, and [`Error::Store`] if the disk
-/// fails.
+/// Every method returns [`Error::Damaged`] if a record does not match its checksum, and
+/// [`Error::Store`] if the disk fails.
 pub struct DiskView {
     partition: PartitionId,
     /// The changes that the file may lack, the newest first.
@@ -26,7 +28,7 @@ pub struct DiskView {
     damage: Damage,
 }
 
-/// The most that is read to estimate the size of a partition.
+/// The limits on the sample that is read to estimate the size of a partition.
 const SAMPLED_RECORDS: usize = 64;
 const SAMPLED_BYTES: usize = 64 << 10;
 
@@ -68,7 +70,8 @@ impl DiskView {
         self.layers.is_empty() && matches!(self.records, Ok(None))
     }
 
-    /// Returns the number of records times the mean size of the first ones, plus the buffer. Damage is left for a real read to find.
+    /// Estimates the size of the partition: the number of records times the mean size of the first
+    /// records, plus the buffered changes. Damage is left for a real read to find.
     pub(super) fn estimated_bytes(&self) -> Option<u64> {
         let buffered = self
             .layers

@@ -1,4 +1,5 @@
-//! What `timers` keeps: the next timers of each primary ([`Timing`]), and when to look at each of them ([`Alarms`]).
+//! The data of the module `timers`: the next timers of each primary ([`Timing`]), and when to check
+//! each partition's timers ([`Alarms`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,7 +12,8 @@ use crate::machine::fingerprint;
 use crate::machine::operation::Encoded;
 use crate::position::Position;
 
-/// A timer that has fired so often without a change then fires once in [`STUCK_MS`].
+/// A timer that has fired this many times without a change counts as stuck, and then fires only
+/// once in [`STUCK_MS`].
 const REPEATS_MAX: u32 = 100;
 const STUCK_MS: u64 = 1_000;
 
@@ -20,9 +22,9 @@ pub(super) struct Timer {
     pub(super) due: UnixMillis,
     pub(super) state: usize,
     pub(super) op: Encoded,
-    /// A time, and the operations that were due then. They replace `op`.
+    /// A time, and the operations that were due at that time. They are appended instead of `op`.
     pub(super) batch: Option<(UnixMillis, Vec<Encoded>)>,
-    /// The last entry that its state had applied.
+    /// The last entry that the timer's state had applied when the timer was read.
     pub(super) after: Position,
 }
 
@@ -30,7 +32,7 @@ pub(super) struct Timer {
 #[derive(Default)]
 pub(super) struct Timing {
     pub(super) next: Vec<Timer>,
-    /// When the partition is in [`Alarms`].
+    /// The time under which the partition is listed in [`Alarms`], if it is listed.
     alarm: Option<UnixMillis>,
     /// Whether new writes wait, because a timer is due.
     pub(super) holds_writes: bool,
@@ -44,11 +46,11 @@ pub(super) struct Timing {
 struct Firing {
     at: UnixMillis,
     identity: (UnixMillis, u64),
-    /// How often in a row it has fired before.
+    /// The number of consecutive times that the same timer had fired before.
     repeats: u32,
 }
 
-/// When each partition with a timer must be looked at.
+/// The time at which each partition with a timer must be checked.
 #[derive(Default)]
 pub(super) struct Alarms {
     times: Mutex<BTreeSet<(UnixMillis, PartitionId)>>,
@@ -87,7 +89,8 @@ impl Timer {
         (self.due, fingerprint(&self.op.bytes))
     }
 
-    /// Returns the operations to append at `now`. The clock may have gone back since the batch was due.
+    /// Returns the operations to append at `now`. The clock may have gone back since the batch was
+    /// due.
     pub(super) fn ops(&self, now: UnixMillis) -> &[Encoded] {
         match &self.batch {
             Some((due, ops)) if *due <= now && !ops.is_empty() => ops,

@@ -1,10 +1,12 @@
 //! Applies committed entries to the store. `reads` has the other calls of the store.
 //!
-//! A store that does not block is called under the lock of the replica, by whichever thread commits an entry.
+//! A store that does not block is called under the lock of the replica, by whichever thread commits
+//! an entry.
 //!
-//! A blocking store is never called under that lock, which async tasks take. A dedicated thread takes a batch from the
-//! log, where it counts as applied at once, and holds [`Locks::data`](super::Locks::data) until the store has
-//! it. So whoever shares that lock finds the store at the applied position.
+//! A blocking store is never called under that lock, because async tasks take it. A dedicated
+//! thread takes a batch from the log, where the batch counts as applied at once, and holds
+//! [`Locks::data`](super::Locks::data) until the store has applied it. So whoever holds that data
+//! lock in shared mode finds the store at the applied position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,8 @@ use crate::persist::compacted::unless_panic;
 use crate::position::Position;
 use crate::store::StoreError;
 
-/// A batch takes further operations while it has fewer bytes, and fewer operations.
+/// The limits of a batch: it takes further operations while it is below both the byte limit and the
+/// operation limit.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_OPERATIONS: usize = 256;
 
@@ -73,7 +76,8 @@ impl Partitions {
         let is_own = local.replica.is_primary_in(position.epoch);
         self.machine.read(partition, &mut due, !is_own).ok()?;
         local.replica.next_to_apply()?;
-        // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
+        // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome
+        // is unknown.
         let waiting = local.in_flight.get_mut(&position.seq);
         let waiting = waiting.and_then(|write| Some((write.writer.take()?, write.ack)));
         let waiting = waiting.filter(|(_, ack)| local.replica.isr_size() >= local.needs(*ack));
@@ -92,7 +96,8 @@ impl Partitions {
         due.reply();
     }
 
-    /// Applies the committed entries of `local`, or queues them for a blocking store. Then releases what is complete.
+    /// Applies the committed entries of `local`, or queues them for a blocking store. Then releases
+    /// the in-flight writes that are complete.
     pub(super) fn apply_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
         if self.machine.is_blocking() {
             self.queue_committed(partition, local);
@@ -138,7 +143,8 @@ impl Partitions {
         }
     }
 
-    /// Asks a store that does not block for the timers of a primary.
+    /// Reads the next timers from a non-blocking store if the replica is a primary, and otherwise
+    /// clears them.
     pub(super) fn renew_timers(&self, partition: PartitionId, local: &mut LocalPartition) {
         let timers = if local.replica.is_primary() && local.torn_by.is_none() {
             self.next_timers(partition, local.replica.applied(), local.replica.last())
@@ -153,7 +159,7 @@ impl Partitions {
             local.awaits_apply = true;
             self.unapplied.add([partition]);
         }
-        // The write budget limits the log of a primary.
+        // A primary counts no backlog, because the write budget already limits its log.
         let backlog = if local.awaits_apply && !local.replica.is_primary() {
             local.replica.log_bytes()
         } else {
@@ -166,7 +172,8 @@ impl Partitions {
         }
     }
 
-    /// Backpressure on primaries: waits while the store is far behind the followers. Returns false after a timeout.
+    /// Backpressure on primaries: waits while the store is far behind the logs of the followers on
+    /// this node. Returns false after a timeout.
     pub(crate) async fn store_keeps_up(&self) -> bool {
         if !self.machine.is_blocking() {
             return true;
@@ -222,7 +229,8 @@ impl Partitions {
                 && batch.entries.len() < BATCH_OPERATIONS
                 && let Some(due) = self.next_due(partition, local)
             {
-                // The log may drop the entry before the store has it.
+                // Remember the request id now, because the log may drop the entry before the store
+                // has applied it.
                 self.machine.remember(partition, &due, true);
                 batch.bytes += due.record().len();
                 batch.entries.push(due);
@@ -270,7 +278,8 @@ impl Partitions {
         }
         let timers = last.zip(batch.log_end);
         let timers = timers.map(|(last, log_end)| self.next_timers(partition, last, log_end));
-        // Repetitions wait for an update.
+        // A batch with request ids also needs an update of the partition, because repeated writes
+        // wait for one.
         let timers = timers.filter(|timers| !timers.is_empty() || batch.had_timer || has_ids);
         if timers.is_some() || !results.is_empty() {
             self.update(partition, |local| {

@@ -1,4 +1,5 @@
-//! Appends the commit index of each replica to the WAL, shortly after it has advanced. `protocol::minimum` says why.
+//! Appends the commit index of each replica to the WAL, shortly after it has advanced.
+//! `protocol::minimum` says why.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use crate::persist::record::Change;
 /// The time between two rounds of checkpoints. Each round is one WAL record.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The backoff before the declaration is proposed again.
+/// The backoff before the node proposes again to declare that `min_in_sync` is enforced.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 impl Partitions {
@@ -36,7 +37,7 @@ impl Partitions {
             self.peek(partition, |local| {
                 local.awaits_checkpoint = false;
                 if let Some(checkpoint) = local.replica.take_checkpoint() {
-                    // The entries that the checkpoint names come first.
+                    // The entries that the checkpoint refers to must reach the WAL before it.
                     disk.submit(partition, &mut local.replica, None);
                     let change = Change::Checkpoint(partition, checkpoint);
                     disk.submit(partition, &mut local.replica, Some(change));

@@ -1,4 +1,5 @@
-//! [`FetchedSnapshot`]: a snapshot on its way into this node. `install` adds its pages, and installs it.
+//! [`FetchedSnapshot`]: a snapshot on its way into this node. `install` adds its pages, and
+//! installs it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,22 +11,23 @@ use crate::persist::spool::Spool;
 use crate::position::Position;
 use crate::protocol::log::Entry;
 
-/// A snapshot of a partition at `position`, from another node or a backup. The default is an empty partition.
+/// A snapshot of a partition at `position`, from another node or a backup. The default is an empty
+/// partition.
 #[derive(Default)]
 pub(crate) struct FetchedSnapshot {
     pub(crate) position: Position,
     pub(crate) time: UnixMillis,
-    /// The pages for the WAL, and those that stay out of it.
+    /// The pages for the WAL. `unlogged` has the pages that stay out of the WAL.
     pub(crate) pages: Vec<Bytes>,
     pub(super) unlogged: Vec<Bytes>,
-    /// The pages of the stores that keep snapshots, and their states.
+    /// The pages of the stores that keep snapshots. `spooled` has the indexes of their states.
     pub(super) spool: Option<Spool>,
     pub(super) spooled: BTreeSet<usize>,
-    /// The disk space that other snapshots leave to this one.
+    /// The disk space that this snapshot has claimed, and that other snapshots must leave free.
     pub(super) claim: Option<Arc<i64>>,
-    /// The log after it.
+    /// The log entries after the snapshot.
     pub(crate) entries: Vec<Entry>,
-    /// Whether the replica keeps its own log after it instead.
+    /// Whether the replica keeps its own log after the snapshot, instead of taking `entries`.
     pub(crate) keeps_log: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Flushes the write buffers of the stores on a thread of its own, so that `apply` does not wait for that.
+//! Flushes the write buffers of the stores on a dedicated thread, so that `apply` does not wait for
+//! a flush.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +16,12 @@ use crate::persist::compacted::unless_panic;
 use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
 
-/// The shortest pause after the buffers were found small enough. Otherwise each batch would wake the thread.
+/// The shortest pause after the buffers were found small enough. Otherwise each batch would wake
+/// the thread.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How often an idle node that has spent its ballast looks for free space.
+/// How often an idle node that has spent its ballast (its reserved disk space) checks for free
+/// space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Partitions {
@@ -48,12 +51,12 @@ impl Partitions {
             .fail(ended.unwrap_or_else(|error| describe(&error)));
     }
 
-    /// Lets the thread look at the buffers again.
+    /// Wakes the flush thread, so that it checks the buffers again.
     pub(crate) fn request_flush(&self) {
         self.unflushed.notify_one();
     }
 
-    /// Returns whether a store has written anything.
+    /// Flushes each buffer that is due. Returns whether a store has written anything.
     async fn flush_step(&self) -> Result<bool, StoreError> {
         self.adjust_ballast();
         let room = self
@@ -71,7 +74,8 @@ impl Partitions {
         Ok(has_written)
     }
 
-    /// Makes what `buffer` has of `partition` durable, after the answers of those operations.
+    /// Makes the changes of `partition` in `buffer` durable, after the answers of those operations
+    /// are durable in the WAL.
     pub(crate) async fn flush_buffer(
         &self,
         buffer: &dyn WriteBuffer,
@@ -80,7 +84,8 @@ impl Partitions {
         let _flushing = self.flushing.lock().await;
         let is_frozen = unless_panic(|| Ok(buffer.freeze(partition)))?;
         if is_frozen {
-            // The running batch may be frozen already, and has yet to submit its answers.
+            // Wait for the running batch: its changes may be frozen already, while it has yet to
+            // submit its answers.
             drop(self.applying.lock());
             self.log_answers().await;
             self.make_room();
@@ -90,7 +95,8 @@ impl Partitions {
         Ok(())
     }
 
-    /// Called between batches: the next one flushes a buffer that is too full.
+    /// Prepares for the flush that the next batch performs if a buffer is over its capacity. It is
+    /// called between batches.
     pub(super) async fn prepare_overflow(&self) {
         let is_full = |buffer: &dyn WriteBuffer| buffer.bytes() > buffer.capacity();
         if self.machine.write_buffers().any(is_full) {
@@ -108,14 +114,16 @@ impl Partitions {
         }
     }
 
-    /// Deletes all ballast if the disk has just filled up. The writer of the WAL may notice that only after this flush.
+    /// Deletes all ballast if the disk has just filled up. The writer of the WAL may notice that
+    /// only after this flush.
     fn make_room(&self) {
         self.adjust_ballast();
         if let Some(disk) = &self.disk {
             disk.check_wal_ballast();
             planted!(IdleNodeHidesBallast => return);
             if disk.ballast.is_spent() {
-                // The flush thread shows that in the status, and sleeps if a compaction has called this on an idle node.
+                // Wake the flush thread, which shows the spent ballast in the status. That thread
+                // is asleep if a compaction has called this on an idle node.
                 self.request_flush();
             }
         }

@@ -1,8 +1,8 @@
-//! Replaces a replica by a snapshot, or deletes it: [`Partitions::add_page`] collects the pages, and
-//! [`Partitions::install_snapshot`] switches to them atomically.
+//! Replaces a replica by a snapshot, or deletes it: [`Partitions::add_page`] collects the pages,
+//! and [`Partitions::install_snapshot`] switches to them atomically.
 //!
-//! The WAL changes before the store. After a crash, the store gets the pages again: from the WAL, or from a spool file if
-//! it keeps snapshots (`persist::spool`).
+//! The WAL changes before the store. After a crash, the store gets the pages again: from the WAL,
+//! or from a spool file if it keeps snapshots (`persist::spool`).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,13 +22,15 @@ use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::store::StoreError;
 
-/// The backoff after the store has rejected a snapshot. Each attempt writes all of it to the disk.
+/// The backoff after the store has rejected a snapshot. Each attempt writes the whole snapshot to
+/// the disk.
 const RESTORE_BACKOFF: Duration = Duration::from_secs(2);
 
 pub(crate) const NOT_NEEDED: &str = "the replica is no longer needed";
 
 impl Partitions {
-    /// Adds the next page to `data`, which has its position. After an error, `data` is of no use.
+    /// Adds the next page to `data`, whose position is already set. After an error, `data` must be
+    /// discarded.
     pub(crate) async fn add_page(
         &self,
         partition: PartitionId,
@@ -76,7 +78,8 @@ impl Partitions {
         Ok(data)
     }
 
-    /// Returns the data of this replica as a snapshot that has `position`, and the position at which it was taken.
+    /// Copies the data of this replica into a snapshot that is labelled with `position`. Also
+    /// returns the position at which the copy was taken.
     pub(crate) async fn copy_replica(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -105,7 +108,8 @@ impl Partitions {
         }
     }
 
-    /// Replaces the replica of `partition` by `data`, if `is_due` still holds. Only `replication::discard` calls it.
+    /// Replaces the replica of `partition` by `data`, if `is_due` still holds. Only
+    /// `replication::discard` calls it.
     pub(crate) async fn install_snapshot(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -135,7 +139,8 @@ impl Partitions {
         restored
     }
 
-    /// Resets the log to `data`, and submits it to the WAL. The store does not have it yet.
+    /// Resets the log to the snapshot `data`, and submits the snapshot to the WAL. The store does
+    /// not have the snapshot yet.
     fn reset_to_snapshot(
         &self,
         partition: PartitionId,
@@ -176,7 +181,7 @@ impl Partitions {
         disk.submit(partition, &mut local.replica, Some(change));
     }
 
-    /// Gives the store `data`, once the WAL has switched to it.
+    /// Restores `data` into the store, once the WAL has switched to that snapshot.
     async fn restore_snapshot(
         &self,
         partition: PartitionId,
@@ -187,7 +192,8 @@ impl Partitions {
         let restored = self.fill(partition, data, spool.as_ref()).await;
         self.update(partition, |local| match restored {
             Ok(()) => local.set_restoring(false),
-            // Pages that the application cannot read would prevent its next start.
+            // Reset the replica to empty, because pages that the application cannot read would
+            // prevent its next start.
             Err(_) => self.reset_to_snapshot(partition, local, &mut FetchedSnapshot::default()),
         });
         if restored.is_err() {
@@ -203,7 +209,8 @@ impl Partitions {
         restored
     }
 
-    /// Replaces the data of `partition` in the stores by the pages of `data`, and by those in `spool`.
+    /// Replaces the data of `partition` in the stores by the pages of `data`, and by those in
+    /// `spool`.
     async fn fill(
         &self,
         partition: PartitionId,
@@ -243,7 +250,8 @@ impl Partitions {
         Ok(())
     }
 
-    /// Returns whether `partition` has too few in-sync replicas with space to continue without one whose disk is full.
+    /// Returns whether a replica with a full disk is still needed, because `partition` has too few
+    /// in-sync replicas with free space to continue without it.
     fn is_needed(&self, partition: PartitionId) -> bool {
         let view = self.host.view();
         let (_, with_space) = view.full_replicas(partition);
@@ -257,7 +265,8 @@ impl Partitions {
         })
     }
 
-    /// Returns whether the disk has space for `bytes` of `data`, and claims it until `data` is installed or dropped.
+    /// Returns whether the disk has space for `bytes` of `data`, and claims it until `data` is
+    /// installed or dropped.
     pub(crate) fn claim_space(
         &self,
         partition: PartitionId,

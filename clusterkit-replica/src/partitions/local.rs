@@ -1,4 +1,5 @@
-//! [`LocalPartition`]: what the lock of one replica protects. `Partitions::update` and `Partitions::peek` lend it out.
+//! [`LocalPartition`]: what the lock of one replica protects. `Partitions::update` and
+//! `Partitions::peek` lend it out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::protocol::condition::{Condition, Flaw};
 
-/// A partition accepts a further operation, of any size, while at most this many bytes are in flight.
+/// A partition accepts a further operation, of any size, while at most this many bytes are in
+/// flight.
 const IN_FLIGHT_MAX_BYTES: usize = 4 << 20;
 
 /// The replica of one partition on this node, with its bookkeeping.
@@ -31,17 +33,18 @@ pub(crate) struct LocalPartition {
     pub(crate) min_in_sync: u32,
     /// The last entry that the log had when this process started.
     pub(super) inherited: Position,
-    /// About how many bytes its snapshot has.
+    /// The approximate size of the replica's snapshot, in bytes.
     pub(crate) size: usize,
     /// The number of members, in sync or not.
     members: u32,
     /// The operations that this primary has accepted and not completed yet, by sequence number.
     pub(super) in_flight: BTreeMap<u64, InFlight>,
-    /// The cached read index for bounded-staleness reads: it covered every acknowledged write at this time.
+    /// The cached read index for bounded-staleness reads, and the time at which it covered every
+    /// acknowledged write.
     pub(crate) cached_read_index: Option<(Instant, Position)>,
-    /// The failed operation of which a store still has changes: see `rebuild`.
+    /// The failed operation whose partial changes are still in a store: see `rebuild`.
     pub(super) torn_by: Option<Position>,
-    /// Only [`Self::condition`] reads these three.
+    /// Only [`Self::condition`] reads this field and the next two.
     is_restoring: bool,
     is_stranded: bool,
     hold: Option<Hold>,
@@ -51,19 +54,22 @@ pub(crate) struct LocalPartition {
     pub(crate) awaits_apply: bool,
     /// The size of the log while this is a follower that waits for the store. Otherwise 0.
     pub(super) backlog: usize,
-    /// The size of the last entries from the primary, if the disk had no space for them. Otherwise 0.
+    /// The size of the last entries from the primary, if the disk had no space for them.
+    /// Otherwise 0.
     pub(crate) refused_bytes: usize,
     /// Whether the partition is in `Partitions::active`.
     pub(super) is_active: bool,
     /// Whether the partition is in `Partitions::uncheckpointed`.
     pub(super) awaits_checkpoint: bool,
-    /// Whether the entries of the current update wait for `Partitions::flushed`, so that a request takes one fsync.
+    /// Whether the entries of the current update wait for `Partitions::flushed`, so that a request
+    /// takes one fsync.
     pub(crate) defers_fsync: bool,
     /// Whether writes wait for an unresponsive peer.
     pub(crate) is_stalled: bool,
-    /// The epoch and the sum of the versions for which this primary has appended the upgrades.
+    /// The epoch, and the sum of the states' versions, for which this primary has already appended
+    /// the upgrade entries.
     pub(super) upgraded: Option<(Epoch, u64)>,
-    /// Only a primary with timers has it.
+    /// The timers of the partition. This is only set on a primary that has timers.
     pub(super) timing: Option<Box<Timing>>,
 }
 
@@ -74,7 +80,8 @@ pub(super) struct InFlight {
     permit: OwnedSemaphorePermit,
 }
 
-/// Keeps a follower from applying the entries after `seq`, for the comparison `transfer`: see `backup::compare`.
+/// Keeps a follower from applying the entries after `seq`, for the comparison `transfer`: see
+/// `backup::compare`.
 #[derive(Clone, Copy)]
 struct Hold {
     transfer: u64,
@@ -127,7 +134,8 @@ impl LocalPartition {
             Flaw::Torn => self.torn_by.is_some(),
             Flaw::Suspect => {
                 let mut mismatches = replica.mismatches().iter();
-                // A verdict leaves a replica that another build has written to `backup::align`.
+                // A replica that has drifted, because another build has written its data, is not a
+                // suspect: a verdict leaves it to `backup::align`.
                 mismatches.any(|mismatch| !machine.divergence.is_harmless(mismatch.trigger))
                     && machine.drift.get(*id).is_none()
             }
@@ -155,7 +163,8 @@ impl LocalPartition {
             && Condition(|flaw| condition.has(flaw) && !is_retry(flaw)).may_apply()
     }
 
-    /// Fails if the condition of this replica makes it refuse the requests for a primary.
+    /// Fails if the condition of this replica makes it refuse the requests that only a primary can
+    /// serve.
     pub(crate) fn check_may_lead(&self) -> Result<(), Error> {
         if self.condition().may_lead() {
             return Ok(());
@@ -181,19 +190,22 @@ impl LocalPartition {
         self.is_stranded = is_stranded;
     }
 
-    /// Keeps a follower from applying the entries after `seq`, for `transfer`. Replaces an earlier hold.
+    /// Keeps a follower from applying the entries after `seq`, for `transfer`. Replaces an earlier
+    /// hold.
     pub(crate) const fn hold_at(&mut self, transfer: u64, seq: u64) {
         self.hold = Some(Hold { transfer, seq });
     }
 
-    /// Lets the hold of `transfer` pass the entries up to `seq`, or ends it.
+    /// Moves the hold of `transfer`, so that the entries up to `seq` may be applied. `None` ends
+    /// the hold.
     pub(crate) fn move_hold(&mut self, transfer: u64, seq: Option<u64>) {
         if self.hold.is_some_and(|hold| hold.transfer == transfer) {
             self.hold = seq.map(|seq| Hold { transfer, seq });
         }
     }
 
-    /// Returns the ISR size that a write needs when it is accepted, and again when it is acknowledged.
+    /// Returns the ISR size that a write needs when it is accepted, and again when it is
+    /// acknowledged.
     pub(crate) fn needs(&self, ack: Ack) -> u32 {
         ack.needs(self.min_in_sync, self.members)
     }
@@ -217,9 +229,10 @@ impl LocalPartition {
                 .is_none_or(|timing| !timing.holds_writes)
     }
 
-    /// Returns the last operation in flight whose writer has stopped waiting: after a timeout, after [`Ack::Primary`],
-    /// or because a job was cancelled. A read without it would tell the writer that it was not written. Below
-    /// `min_in_sync`, reads do not wait for the operations that are held back.
+    /// Returns the last operation in flight whose writer has stopped waiting: after a timeout,
+    /// after [`Ack::Primary`], or because a job was cancelled. A read that missed this operation
+    /// would tell the writer that it was not written. Below `min_in_sync`, reads do not wait for
+    /// the operations that are held back.
     pub(super) fn last_abandoned(&self) -> u64 {
         let will_complete =
             |write: &InFlight| write.ack == Ack::Primary || !self.replica.is_below_minimum();
@@ -233,7 +246,8 @@ impl LocalPartition {
         last_abandoned.map_or(0, |(seq, _)| *seq)
     }
 
-    /// Returns the last position that a read must have applied, if this replica is an established primary.
+    /// Returns the last position that a read must have applied, if this replica is an established
+    /// primary.
     pub(crate) fn read_index(&self) -> Option<Position> {
         let applied = self.replica.applied();
         let seq = applied.seq.max(self.last_abandoned());
@@ -259,7 +273,8 @@ impl LocalPartition {
         self.replica.set_awaits_member(awaits_member);
     }
 
-    /// Appends `op` as the primary, and holds `permit` until it is complete. Also returns the receiver of its answer.
+    /// Appends `op` as the primary, and holds `permit` until it is complete. Also returns the
+    /// receiver of its answer.
     pub(crate) fn append(
         &mut self,
         op: Bytes,

@@ -1,11 +1,13 @@
-//! [`Partitions`]: the replicas on this node, each under its lock, and the rules that keep log, WAL and store in step.
+//! [`Partitions`]: the replicas on this node, each under its lock, and the rules that keep log, WAL
+//! and store in step.
 //!
-//! Every state change goes through [`Partitions::update`]: it gives the replica its current assignment, and afterwards
-//! applies committed entries and schedules the IO. `apply` has the rules for calling the store, and `reads` lets others
-//! see it at a known position. `install` replaces a replica by a snapshot.
+//! Every state change goes through [`Partitions::update`]: it gives the replica its current
+//! assignment, and afterwards applies committed entries and schedules the IO. `apply` has the rules
+//! for calling the store, and `reads` lets other code see the store at a known position. `install`
+//! replaces a replica by a snapshot.
 //!
-//! This folder calls the stores, submits changes to the WAL and fills the outboxes. It sends nothing to a peer, and
-//! admits no write.
+//! This folder calls the stores, submits changes to the WAL and fills the outboxes. It sends
+//! nothing to a peer, and admits no write.
 
 mod alarms;
 mod apply;
@@ -62,11 +64,12 @@ pub(crate) struct Partitions {
     flushing: AsyncMutex<()>,
     /// The sum of [`LocalPartition::backlog`].
     backlog: watch::Sender<usize>,
-    /// Held while pages in memory are restored: each takes twice its size meanwhile.
+    /// Held while a page in memory is restored, because each page takes twice its size during that
+    /// time.
     filling: AsyncMutex<()>,
     /// Held while a replica is set aside.
     setting_aside: AsyncMutex<()>,
-    /// The partitions whose primary is this node, and that may not be idle.
+    /// The partitions whose primary is this node, and that might not be idle.
     active: PartitionQueue,
     /// The partitions that must be reconciled before this node acts as their primary.
     unreconciled: PartitionQueue,
@@ -74,7 +77,8 @@ pub(crate) struct Partitions {
     uncheckpointed: PartitionQueue,
     /// The partitions that wait for `rebuild`.
     torn: PartitionQueue,
-    /// The followers that wait for a verdict, and those whose mismatches have been harmless so far.
+    /// The followers that wait for a verdict. `doubted` has the followers whose mismatches have
+    /// been harmless so far.
     pub(crate) suspected: PartitionQueue,
     pub(crate) doubted: PartitionQueue,
     alarms: Alarms,
@@ -111,7 +115,8 @@ impl Partitions {
         })
     }
 
-    /// Takes the `replicas` from the WAL, once the node has started. Empties all other partitions of the store.
+    /// Takes the `replicas` from the WAL, once the node has started. Empties all other partitions
+    /// of the store.
     pub(crate) async fn load(
         &self,
         mut replicas: BTreeMap<PartitionId, ReplicaState>,
@@ -165,8 +170,9 @@ impl Partitions {
         (0..self.count()).map(PartitionId::from_index)
     }
 
-    /// Calls `work` with the replica of `partition`, under its current assignment. Afterwards applies committed
-    /// entries, and schedules WAL writes and replication. Returns `None` if there is no such partition.
+    /// Calls `work` with the replica of `partition`, under its current assignment. Afterwards
+    /// applies committed entries, and schedules WAL writes and replication. Returns `None` if there
+    /// is no such partition.
     pub(crate) fn update<T>(
         &self,
         partition: PartitionId,
@@ -190,7 +196,8 @@ impl Partitions {
         let was_assigned = local.replica.is_assigned();
         let quorum = local.replica.quorum();
         local.observe(&view);
-        // Before `work`, which may be a write that a suspect must not take as the primary.
+        // This comes before `work`, which may be a write: a suspect replica must not accept one as
+        // the primary.
         self.schedule_verdict(partition, &mut local);
         let replicas = match (was_assigned, local.replica.is_assigned()) {
             (false, true) => self.replica_count.fetch_add(1, Ordering::Relaxed) + 1,
@@ -200,7 +207,7 @@ impl Partitions {
         local.replica.log_limits = LogLimits::new(self.machine.memory, replicas, local.size);
         self.append_upgrades(partition, &mut local, &view);
         work(&mut local);
-        // `work` may have made it the primary.
+        // `work` may have made this replica the primary.
         self.append_upgrades(partition, &mut local, &view);
         self.apply_committed(partition, &mut local);
         self.schedule_verdict(partition, &mut local);
@@ -235,7 +242,8 @@ impl Partitions {
         }
     }
 
-    /// Queues a replica with mismatches for `backup::verdict`. One that has become the primary has no peer to compare it with.
+    /// Queues a replica with mismatches for `backup::verdict`. A replica that has become the
+    /// primary is not queued, because it has no peer to be compared with.
     fn schedule_verdict(&self, partition: PartitionId, local: &mut LocalPartition) {
         let Some(first) = local
             .replica
@@ -316,7 +324,8 @@ impl Partitions {
         }
     }
 
-    /// Waits until `condition` returns a value for the replica of `partition`, for at most `timeout`.
+    /// Waits until `condition` returns a value for the replica of `partition`, for at most
+    /// `timeout`.
     pub(crate) async fn wait_for<T>(
         &self,
         partition: PartitionId,
@@ -354,12 +363,13 @@ impl Partitions {
         }
     }
 
-    /// Waits until a primary on this node may not be idle. Only one task may wait.
+    /// Waits until a primary on this node might not be idle. Only one task may wait.
     pub(crate) async fn any_active(&self) {
         self.active.filled().await;
     }
 
-    /// Calls `tick` with each primary that may not be idle, and then has its commit index sent to its followers.
+    /// Calls `tick` with each primary that might not be idle, and then schedules the sending of its
+    /// commit index to its followers.
     pub(crate) fn tick_active(&self, mut tick: impl FnMut(PartitionId, &mut ReplicaState)) {
         for partition in self.active.take(usize::MAX) {
             let found = self.peek(partition, |local| {
@@ -385,7 +395,7 @@ struct Slot {
     local: Mutex<LocalPartition>,
     /// Signals every access that may have changed the replica.
     changed: Notify,
-    /// Most partitions never need them.
+    /// Allocated on first use, because most partitions never need these locks.
     locks: OnceLock<Box<Locks>>,
 }
 

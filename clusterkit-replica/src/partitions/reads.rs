@@ -28,8 +28,9 @@ pub(crate) struct OpenSnapshot {
 }
 
 impl Partitions {
-    /// The read barrier of the primary of `epoch`: waits until it has applied every acknowledged write, and knows the
-    /// outcome of those whose writers have stopped waiting. Returns the applied position.
+    /// The read barrier of the primary of `epoch`: waits until it has applied every acknowledged
+    /// write, and knows the outcome of the writes whose writers have stopped waiting. Returns the
+    /// applied position.
     pub(crate) async fn read_barrier(
         &self,
         partition: PartitionId,
@@ -46,7 +47,8 @@ impl Partitions {
             // Another node may have become the primary.
             (is_ready || replica.epoch() > epoch).then(|| is_ready.then(|| replica.applied()))
         };
-        // Most reads find a replica that has seen the current view, and need neither an update nor a timer.
+        // Most reads find a replica that has seen the current view, and need neither an update nor
+        // a timer.
         let version = self.host.view().version();
         let at_once = self.peek(partition, |local| {
             local.check_may_lead()?;
@@ -61,8 +63,8 @@ impl Partitions {
         applied.await.flatten().ok_or(Error::TooOld { partition })
     }
 
-    /// Calls `prepare` with the replica of `partition`, and then `call`, with no operation applied in between. The
-    /// caller shares the data lock, and its thread may block.
+    /// Calls `prepare` with the replica of `partition`, and then `call`, with no operation applied
+    /// in between. The caller holds the data lock in shared mode, and its thread may block.
     pub(crate) fn between_operations<P, T>(
         &self,
         partition: PartitionId,
@@ -76,7 +78,8 @@ impl Partitions {
         }
     }
 
-    /// Waits until a blocking store has `partition` up to `position`. It does not change until the result is dropped.
+    /// Waits until a blocking store has `partition` up to `position`. The data does not change
+    /// until the returned guard is dropped.
     pub(crate) async fn share_data(
         &self,
         partition: PartitionId,
@@ -86,7 +89,7 @@ impl Partitions {
             .await
     }
 
-    /// As [`Self::share_data`], once the replica `is_ready`.
+    /// As [`Self::share_data`], but waits until `is_ready` is true for the replica.
     pub(crate) async fn share_data_if(
         &self,
         partition: PartitionId,
@@ -107,7 +110,8 @@ impl Partitions {
         shared.ok().flatten().ok_or(Error::TooOld { partition })
     }
 
-    /// Runs `call` on the pool for blocking work, with the applied position. `shared` is from [`Self::share_data`].
+    /// Runs `call` on the pool for blocking work, with the applied position. `shared` is from
+    /// [`Self::share_data`].
     pub(crate) async fn with_data<T: Send + 'static>(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -134,8 +138,8 @@ impl Partitions {
         self.machine.snapshot(partition, purpose, count, kept)
     }
 
-    /// Takes a snapshot of `partition` at its applied position, if `check` accepts the replica at that moment. Holds
-    /// `guard` until the first page is read, even if the future is dropped.
+    /// Takes a snapshot of `partition` at its applied position, if `check` accepts the replica at
+    /// that moment. Holds `guard` until the first page is read, even if the future is dropped.
     pub(crate) async fn open_snapshot(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -174,7 +178,8 @@ impl Partitions {
         opening.await
     }
 
-    /// Writes the replica of `partition` to a file, and returns its name. Returns `None` on a node without a WAL.
+    /// Writes the replica of `partition` to a file, and returns its name. Returns `None` on a node
+    /// without a WAL.
     pub(crate) async fn set_aside(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -199,8 +204,9 @@ impl Partitions {
         writing.await?.map(Some)
     }
 
-    /// As [`Self::set_aside`], for a replica that a snapshot must replace. It applies its whole log first: after a crash,
-    /// the last acknowledged writes are not known to be committed.
+    /// As [`Self::set_aside`], for a replica that a snapshot must replace. The replica applies its
+    /// whole log first, because after a crash the last acknowledged writes are not known to be
+    /// committed.
     pub(crate) async fn set_aside_with_tail(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -224,7 +230,7 @@ impl Partitions {
         self.set_aside(partition, Aside::Unique).await
     }
 
-    /// Deletes a file of [`Self::set_aside`].
+    /// Deletes a file that [`Self::set_aside`] has written.
     pub(crate) async fn remove_aside(&self, name: Option<String>) {
         let Some((disk, name)) = self.disk.clone().zip(name) else {
             return;

@@ -1,5 +1,5 @@
-//! Rebuilds the replicas that a failed operation has torn (`machine::rebuild`). That reads the WAL, so a store that does not block
-//! cannot do it in `apply`. Only the torn replica waits meanwhile.
+//! Rebuilds the replicas that a failed operation has torn (`machine::rebuild`). That reads the WAL,
+//! so a store that does not block cannot do it in `apply`. Only the torn replica waits meanwhile.
 
 use std::sync::Arc;
 

@@ -1,7 +1,9 @@
-//! Finds the partitions whose timestamps are in the future, and takes them back to the present if an operator asks for it.
+//! Finds the partitions whose timestamps are in the future, and resets them to the current time if
+//! an operator asks for it.
 //!
-//! That takes most clocks to be wrong together, a single node, or data of an earlier release. Only an operator can tell it
-//! from clocks that are behind now.
+//! Such timestamps only arise if most clocks are wrong together, if the cluster has a single node,
+//! or in data of an earlier release. Only an operator can tell this situation from one in which the
+//! clocks are behind now.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +14,7 @@ use clusterkit_core::text::counted;
 
 use crate::partitions::Partitions;
 
-/// Clocks that agree with the time of the cluster differ by less.
+/// Clocks that agree with the time of the cluster differ by less than this.
 pub(crate) const AHEAD_MAX: Duration = Duration::from_secs(5);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,7 +27,8 @@ impl Partitions {
             let mut view = self.host.view();
             let wall = node.wall();
             let reset_at = view.time_reset_at();
-            // The order is about the present, not about later accidents.
+            // The operator's request applies only around the time at which it was made, and not to
+            // later accidents.
             let resets =
                 reset_at.is_some_and(|at| wall < at + 2 * CHECK_INTERVAL && at < wall + AHEAD_MAX);
             let mut count = 0;

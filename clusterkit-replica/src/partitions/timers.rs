@@ -1,11 +1,15 @@
-//! Submits the operations that the states ask for with [`Store::next_timer`](crate::Store::next_timer).
+//! Submits the operations that the states ask for with
+//! [`Store::next_timer`](crate::Store::next_timer).
 //!
-//! The primary asks its states whenever it has applied entries. It appends the operation only directly after the last
-//! of these, so the operation meets exactly the data that asked for it. It thus fires once, and never after a write
-//! has cancelled it, whichever primary commits it. If writes are in flight when it is due, new ones wait for it.
+//! The primary asks its states for their next timers whenever it has applied entries. It appends a
+//! timer's operation only directly after the last of these entries, so no write can run between
+//! `next_timer` and its operation. A timer thus fires once, and never after a write has cancelled
+//! it, whichever primary commits it. If writes are in flight when a timer is due, new writes wait
+//! until it has fired.
 //!
-//! An operation changes only its own state. So all states fire in the same commit, and none waits for the backlog of
-//! another one. A state that declares its timers independent ([`Store::due_timers`](crate::Store::due_timers)) fires a batch.
+//! An operation changes only its own state. So the timers of all states fire in the same commit,
+//! and no state waits for the backlog of another. A state that declares its timers independent
+//! ([`Store::due_timers`](crate::Store::due_timers)) fires a batch.
 //!
 //! One task serves all partitions, and sleeps until the first timer is due.
 
@@ -31,7 +35,8 @@ const RETRY_MS: u64 = 100;
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
 impl Partitions {
-    /// Asks the states, which have applied the entries up to `after` of a log that ends at `last`.
+    /// Returns the next timer of each state. The states have applied the entries up to `after`, and
+    /// the log ends at `last`.
     pub(super) fn next_timers(
         &self,
         partition: PartitionId,
@@ -55,7 +60,8 @@ impl Partitions {
             let (due, op) = state.store.next_timer(partition, version)?;
             planted!(TimerFiresEarly => let due = UnixMillis(due.0.saturating_sub(200)));
             let now = self.host.node().wall();
-            // With writes in flight, the state is asked again before anything fires.
+            // With writes in flight, no batch is read, because the state is asked again before
+            // anything fires.
             let batch = if due <= now && after == last {
                 let ops = state.store.due_timers(partition, version, now);
                 Some((now, ops.into_iter().map_while(encode).collect()))
@@ -110,14 +116,16 @@ impl Partitions {
         }
     }
 
-    /// Waits for states whose first write would be that of a timer, and returns them. Only one task may wait.
+    /// Waits for states whose first write would be the operation of a timer, and returns them. Only
+    /// one task may wait.
     pub(crate) async fn unused_states_with_timers(&self) -> BTreeSet<usize> {
         let mut unused = self.alarms.unused.subscribe();
         drop(unused.wait_for(|states| !states.is_empty()).await);
         self.alarms.unused.send_replace(BTreeSet::new())
     }
 
-    /// Fires the timers of the partitions whose primary this node is. `submit` returns whether it has appended one.
+    /// Fires the timers of the partitions whose primary is this node. `submit` returns whether it
+    /// has appended the operation.
     pub(crate) async fn run_timers(
         &self,
         submit: impl Fn(PartitionId, &mut LocalPartition, (Epoch, UnixMillis), &Encoded) -> bool,
@@ -150,11 +158,12 @@ impl Partitions {
         now: UnixMillis,
         submit: impl Fn(PartitionId, &mut LocalPartition, (Epoch, UnixMillis), &Encoded) -> bool,
     ) {
-        // A handover must see the end of the log.
+        // Timers fire only with an ownership token, because a handover must see the end of the log.
         let ownership = self.host.node().ownership(partition);
         let epoch = ownership.ok().map(|token| token.epoch());
         self.update(partition, |local| {
-            // Without it, the primary accepts an operation.
+            // The timing is taken out, because it may hold back writes, and the primary must accept
+            // the timer's operation.
             let Some(mut timing) = local.timing.take() else {
                 return;
             };
@@ -188,7 +197,8 @@ impl Partitions {
                         local.has_min_in_sync() && local.condition().is_complete();
                 }
             }
-            // Otherwise all states are asked again when the new entries are applied.
+            // Keep the timers if nothing was appended. Otherwise all states are asked again when
+            // the new entries are applied.
             if local.replica.last() == last {
                 timing.next = timers;
             }

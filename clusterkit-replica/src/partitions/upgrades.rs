@@ -1,4 +1,5 @@
-//! Appends the entries that bring a partition to the versions of the cluster: see `machine::versions`.
+//! Appends the entries that bring a partition to the versions of the cluster: see
+//! `machine::versions`.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::machine::versions::encode_upgrade;
 use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
 
-/// How often a node that starts looks whether its clock is checked.
+/// How often a starting node polls whether its clock has been checked.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Partitions {
@@ -30,7 +31,8 @@ impl Partitions {
         }
     }
 
-    /// Does nothing unless `local` is a primary. Call it before each write.
+    /// Appends the upgrade entries that the partition lacks. Does nothing unless `local` is a
+    /// primary. Call it before each write.
     pub(super) fn append_upgrades(
         &self,
         partition: PartitionId,
@@ -55,7 +57,7 @@ impl Partitions {
             return;
         }
         let time = if self.dates_upgrades() {
-            // No write comes first, because those need a checked clock too.
+            // No write can overtake the upgrade meanwhile, because writes need a checked clock too.
             let Some(wall) = self.host.handle().checked_wall() else {
                 return;
             };

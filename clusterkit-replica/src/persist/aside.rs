@@ -1,4 +1,5 @@
-//! Sets a replica aside before it is deleted: as a file in the data directory, in the format of a backup.
+//! Sets a replica aside before it is deleted: as a file in the data directory, in the format of a
+//! backup.
 
 use clusterkit::cluster::UnixMillis;
 use clusterkit::disk::Directory;
@@ -16,19 +17,21 @@ pub(crate) const ADVICE: &str = "see the files aside-* in its data directory, an
 /// How many files a partition may have.
 const FILES_MAX: u32 = 3;
 
-/// The space that must stay available, besides that for a replica of the same size.
+/// The space that must stay available, in addition to the space for a replica of the same size.
 const RESERVE_BYTES: u64 = 16 << 20;
 
 /// Why a replica is set aside.
 #[derive(Clone, Copy)]
 pub(crate) enum Aside {
-    /// It may have the only copy of some writes, so no file is overwritten.
+    /// The replica may have the only copy of some writes, so no file is overwritten.
     Unique,
-    /// It has diverged, which may happen often. The first file stays, and the second one has the latest state.
+    /// The replica has diverged, which may happen often. The first file is kept, and a second file
+    /// is overwritten with the latest state.
     Diverged,
 }
 
-/// Writes the snapshot of `partition` at `position` durably, and returns the name of the file. Blocks.
+/// Writes the snapshot of `partition` at `position` durably, and returns the name of the file.
+/// Blocks.
 pub(crate) fn set_aside(
     directory: &dyn Directory,
     partition: PartitionId,
@@ -85,7 +88,8 @@ fn file_name(number: impl std::fmt::Display, partition: PartitionId) -> String {
     format!("aside-{number}.partition-{:05}", partition.value())
 }
 
-/// Returns a name that is unused, or whose file is from an earlier attempt: it has the same `header`.
+/// Returns a file name that is unused, or whose file has the same `header` and so is from an
+/// earlier attempt.
 fn free_name(
     directory: &dyn Directory,
     partition: PartitionId,

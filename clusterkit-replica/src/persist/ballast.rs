@@ -1,5 +1,6 @@
-//! [`BufferBallast`]: files that hold disk space for what the stores have buffered, so that the flush succeeds even if
-//! another program fills the disk at once. The ballast of `wal` covers a small buffer.
+//! [`BufferBallast`]: files that hold disk space for what the stores have buffered, so that the
+//! flush succeeds even if another program fills the disk at once. The ballast of `wal` covers a
+//! small buffer.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,18 +12,22 @@ use clusterkit_core::planted;
 /// The size of each file.
 const FILE_BYTES: usize = 4 << 20;
 
-/// How many times its size a buffer may take in its store: pages are rounded up to a power of two, and copied on write.
+/// How many times its size a buffer may take in its store: pages are rounded up to a power of two,
+/// and copied on write.
 const AMPLIFICATION: usize = 3;
 
-/// The files are written while the disk has so many times their size available, and deleted below so many times.
+/// A file is only written while the disk has `PLENTY` times the size of all files available. The
+/// files are deleted when it has less than `SCARCE` times their size.
 const PLENTY: usize = 8;
 const SCARCE: usize = 2;
 
 pub(crate) struct BufferBallast {
     directory: Arc<dyn Directory>,
-    /// The number of files. It does not follow a buffer that shrinks, so that each file is written once.
+    /// The number of files. It does not decrease when a buffer shrinks, so that each file is
+    /// written only once.
     count: Mutex<usize>,
-    /// The number of files that were deleted for lack of space, until the disk has room for them again.
+    /// The number of files that were deleted for lack of space. It is reset when the disk has room
+    /// for them again.
     spent: AtomicUsize,
 }
 
@@ -41,7 +46,8 @@ impl BufferBallast {
         }
     }
 
-    /// Writes a further file if `buffered` bytes need it, or deletes all if the flush needs their space now.
+    /// Writes a further file if `buffered` bytes need it, or deletes all if the flush needs their
+    /// space now.
     pub(crate) fn adjust(&self, buffered: usize) -> io::Result<()> {
         let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
         let wanted = AMPLIFICATION * buffered / FILE_BYTES;
@@ -62,7 +68,8 @@ impl BufferBallast {
         let is_spent = self.is_spent();
         planted!(SpentBallastReturns => let is_spent = is_scarce);
         if is_spent {
-            // An earlier deletion may have failed half way. A new file would take back space that the flush needs.
+            // An earlier deletion may have failed half way. A new file would take back space that
+            // the flush needs.
             self.delete(&mut count)?;
         } else if *count < wanted && room >= PLENTY * (*count + 1) {
             self.directory.reserve(&name(*count), FILE_BYTES)?;
@@ -71,12 +78,14 @@ impl BufferBallast {
         Ok(())
     }
 
-    /// Returns whether the node lives on the space of deleted files.
+    /// Returns whether the files were deleted for lack of space, so that the node is using up its
+    /// reserve.
     pub(crate) fn is_spent(&self) -> bool {
         self.spent.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns how much space must be available for the ballast to count as spent no longer, or 0 if it is not spent.
+    /// Returns how much space must be available before the ballast stops counting as spent, or 0 if
+    /// it is not spent.
     pub(crate) fn awaited_bytes(&self) -> usize {
         // The space of the deleted files is available too, and must not end the shortage by itself.
         (SCARCE + 2) * self.spent.load(Ordering::Relaxed) * FILE_BYTES
@@ -87,7 +96,8 @@ impl BufferBallast {
         self.delete(&mut self.count.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The last file goes first, so that `open` finds all that a crash leaves.
+    /// Deletes the files from the last to the first, so that `open` finds all files that a crash
+    /// leaves.
     fn delete(&self, count: &mut usize) -> io::Result<()> {
         while let Some(last) = count.checked_sub(1) {
             self.directory.remove(&name(last))?;
@@ -106,7 +116,8 @@ mod tests {
 
     const BUFFERED: usize = 12_000_000;
 
-    /// Returns the number of files and whether the ballast is spent, after an adjustment with so much space available.
+    /// Adjusts the ballast with `mebibytes` of space available. Returns the number of files, and
+    /// whether the ballast is spent.
     fn adjust(disk: &SimDisk, ballast: &BufferBallast, mebibytes: u64) -> (usize, bool) {
         disk.full(Some(disk.used_bytes() + (mebibytes << 20)));
         ballast.adjust(BUFFERED).unwrap();
@@ -127,7 +138,8 @@ mod tests {
     #[test]
     fn spent_ballast_stays_spent_until_the_disk_has_room_for_all_of_it() {
         let (disk, ballast) = with_eight_files();
-        // The disk fills up, the files are deleted, the flush takes their space, and a compaction returns some.
+        // The disk fills up, the files are deleted, the flush takes their space, and a compaction
+        // returns some.
         for available in [0, 32, 4, 20] {
             assert_eq!(adjust(&disk, &ballast, available), (0, true), "{available}");
         }

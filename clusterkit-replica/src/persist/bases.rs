@@ -1,6 +1,8 @@
-//! The file with the bases of bookmarks, so that they survive a restart of all nodes. `machine::bases` has them in memory.
+//! The file with the bases of bookmarks, so that they survive a restart of all nodes.
+//! `machine::bases` has them in memory.
 //!
-//! Errors stop no node: other nodes have the bases too, and a lost one only expires bookmarks.
+//! An error here never stops the node: other nodes have the bases too, and a lost base only expires
+//! bookmarks.
 
 use std::io;
 use std::sync::Arc;
@@ -29,15 +31,15 @@ impl Disk {
         Ok(())
     }
 
-    /// Appends the segments that were `added` to `bases` at `tail`, and returns the new end. Rewrites the file if there is
-    /// no `tail`, or if half of the file has been evicted.
+    /// Appends the segments that were `added` to `bases` at `tail`, and returns the new end.
+    /// Rewrites the file if there is no `tail`, or if half of the file has been evicted.
     pub(crate) fn save_bases(
         &self,
         bases: &Bases,
         added: &[Arc<Segment>],
         tail: Option<Tail>,
     ) -> io::Result<Option<Tail>> {
-        // Once the WAL is closed, the directory may have another process.
+        // Once the WAL is closed, another process may be using the directory.
         if self.wal().size() == 0 || self.space().is_full() {
             return Ok(None);
         }

@@ -11,7 +11,8 @@ use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, Snapshot, StoreError};
 
-/// The file gets an fsync after at most this many bytes. Those of the WAL wait behind each, so it must be short.
+/// The compacted file gets an fsync after at most this many bytes. The fsyncs of the WAL wait
+/// behind each of these, so each must be short.
 const SYNC_BYTES: usize = 1 << 20;
 
 const CANCELLED: &str = "the compaction was cancelled";
@@ -27,7 +28,8 @@ pub(crate) struct Start {
 }
 
 impl Disk {
-    /// Runs one compaction, in which `filling` writes the start of each partition. Returns whether it is complete.
+    /// Runs one compaction, in which `filling` writes the start of each partition. Returns whether
+    /// it is complete.
     pub(crate) async fn compact(
         &self,
         filling: impl Future<Output = Result<(), StoreError>>,
@@ -46,7 +48,8 @@ impl Disk {
         self.wal().is_compacting()
     }
 
-    /// Reads the snapshot of `start`, and writes it to the compacted file. Returns its last entry.
+    /// Reads the snapshot of `start`, and writes it to the compacted file. Returns the sequence
+    /// number after which the partition's log starts.
     pub(crate) async fn write_start(
         &self,
         partition: PartitionId,
@@ -104,7 +107,8 @@ impl Disk {
     }
 }
 
-/// A panic of the application must not end the thread.
+/// Runs `call`, and turns a panic into an error: a panic of the application must not end the
+/// thread.
 pub(crate) fn unless_panic<T>(
     call: impl FnOnce() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {

@@ -1,5 +1,6 @@
-//! [`Index`]: the first pass over the WAL at startup. It finds out which changes are still valid, and keeps none of
-//! their data but the answers. `restore` is the second pass, which streams them into the store.
+//! [`Index`]: the first pass over the WAL at startup. It finds out which changes are still valid,
+//! and keeps none of their data but the answers. `restore` is the second pass, which streams them
+//! into the store.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,18 +34,22 @@ pub(crate) struct Indexed {
     /// The number of its first change that is still valid: the snapshot, if there is one.
     pub(super) since: u64,
     pub(super) position: Position,
-    /// Where the record of the snapshot lets the log begin. `position` is later while the entries from there on are missing.
+    /// The start of the log according to the snapshot's record. `position` is later than this while
+    /// the entries from there on are missing.
     recorded_start: Position,
     pub(super) time: UnixMillis,
     pub(super) layout: Layout,
     /// The answers of the entries, as far as the WAL has them.
     pub(super) answers: BTreeMap<Position, Bytes>,
-    /// Whether the replica was deleted before these entries. A crash may have undone that in the store.
+    /// Whether the replica was deleted before these entries. A crash may have undone that in the
+    /// store.
     pub(super) was_emptied: bool,
     pub(super) count: u64,
-    /// Each epoch of the entries, after the number of entries before its first one.
+    /// Each epoch among the entries, paired with the number of entries that precede its first
+    /// entry.
     epochs: Vec<(u64, Epoch)>,
-    /// The changes that truncated the log, each with the number of entries that it left. Both numbers ascend.
+    /// The changes that truncated the log, each with the number of entries that it left. Both
+    /// numbers ascend.
     truncations: Vec<(u64, u64)>,
     /// The first entry that fails the check: the number of entries before it, and the error.
     pub(super) unreadable: Option<(u64, String)>,
@@ -67,7 +72,8 @@ impl Index {
                 "the log ends before the pages of its snapshot"
             );
             if replica.position != replica.recorded_start {
-                // A durable store that is behind the pages cannot reach them any more, and must not match.
+                // A durable store that is behind the snapshot's pages can no longer catch up with
+                // them, so its position must not count as a match.
                 for (_, kept) in &mut replica.layout.kept {
                     *kept = replica.position;
                 }
@@ -106,7 +112,8 @@ impl Index {
                     recorded_start: position,
                     time,
                     layout: Layout { pages_at, kept },
-                    // Entries are applied while a compaction reads its snapshot.
+                    // Keep the answers from the snapshot's position on, because entries are applied
+                    // while a compaction reads its snapshot.
                     answers: replica.answers.split_off(&pages_at),
                     snapshot_bytes: size,
                     quorum: replica.quorum,
@@ -114,7 +121,7 @@ impl Index {
                 };
             }
             Change::Quorum(partition, quorum) => {
-                // A compacted file has nothing else about a deleted replica.
+                // For a deleted replica, this is the only change that a compacted file has.
                 let replica = self.replicas.entry(partition);
                 replica.or_insert_with(|| empty(true)).quorum = quorum;
             }
@@ -152,7 +159,8 @@ impl Index {
 impl Indexed {
     /// Replaces the entries that follow the sequence number `after`, as the change `number` does.
     ///
-    /// A compacted file gets new entries while it still lacks earlier ones. It gets all of them again after the snapshot.
+    /// A compacted file receives new entries while it still lacks earlier ones. All of these
+    /// entries are written again after the snapshot.
     fn append(&mut self, number: u64, after: u64, entries: &[Entry], check: CheckOperation<'_>) {
         if after > self.last().seq {
             self.skip_missing_entries();
@@ -174,9 +182,10 @@ impl Indexed {
         self.position = self.recorded_start;
     }
 
-    /// Lets the log begin at the pages of the snapshot, if it ends before them. A compaction writes the entries in between
-    /// after the pages, so a WAL that loses its end can keep the pages alone. A primary would otherwise send those entries
-    /// again, and the store would apply them twice.
+    /// Lets the log begin at the position of the snapshot's pages, if the log ends before that
+    /// position. A compaction writes the entries up to that position after it has written the
+    /// pages, so a WAL that loses its end can be left with only the pages. Without this skip, a
+    /// primary would send those entries again, and the store would apply them twice.
     fn skip_missing_entries(&mut self) {
         if self.last().seq < self.layout.pages_at.seq {
             self.position = self.layout.pages_at;

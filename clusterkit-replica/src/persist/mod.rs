@@ -1,7 +1,8 @@
 //! Durability: the write-ahead log (WAL), spool files, and restoring the stores from both.
 //!
-//! [`Disk`](writer::Disk) owns the files, the changes that wait for an fsync, and the accounting of space. It calls the
-//! stores only at startup, and reaches no running replica: callers submit their changes, and learn what is durable.
+//! [`Disk`](writer::Disk) owns the files, the changes that wait for an fsync, and the accounting of
+//! space. It calls the stores only at startup, and reaches no running replica: callers submit their
+//! changes, and learn what is durable.
 
 pub(crate) mod aside;
 mod ballast;

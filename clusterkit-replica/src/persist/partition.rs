@@ -1,4 +1,5 @@
-//! Reads one partition from the WAL while that is in use, for `machine::rebuild`. `restore` reads all of them at startup.
+//! Reads one partition from the WAL while the WAL is in use, for `machine::rebuild`. `restore`
+//! reads all partitions at startup.
 
 use clusterkit::id::PartitionId;
 

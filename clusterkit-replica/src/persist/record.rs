@@ -26,24 +26,27 @@ pub(crate) enum Change {
     Log(PartitionId, u64, Vec<Entry>),
     /// Installs a snapshot and discards the log. Later entries have at least this timestamp.
     Data(PartitionId, Position, UnixMillis, Vec<Bytes>),
-    /// A snapshot taken by a compaction. Only the compacted file gets it: the current one has the changes that led to
-    /// it.
+    /// A snapshot taken by a compaction. It is written only to the compacted file, because the
+    /// current file has the changes that led to it.
     Again(PartitionId, Position, UnixMillis, Vec<Bytes>),
     Owner(Owner),
-    /// As `Data` or `Again`, but without pages: the application's store has the data durably, or a `spool` file has.
+    /// As `Data` or `Again`, but without pages: the data is durable in the application's store, or
+    /// in a `spool` file.
     Kept(PartitionId, Position, UnixMillis),
     /// The [`Quorum`] from the primary. A snapshot does not reset it.
     Quorum(PartitionId, Option<Quorum>),
     /// The commit index. Written from feature level 5 on.
     Checkpoint(PartitionId, Checkpoint),
-    /// A snapshot that is partly in stores and partly in its pages. Written from feature level 7 on.
+    /// A snapshot that is partly in stores and partly in its pages. Written from feature level 7
+    /// on.
     Mixed(PartitionId, Position, UnixMillis, Layout, Vec<Bytes>),
-    /// The answer of an operation that a durable store has applied: a restart cannot compute it again. Written from
-    /// feature level 7 on.
+    /// The answer of an operation that a durable store has applied: a restart cannot compute it
+    /// again. Written from feature level 7 on.
     Answer(PartitionId, Position, Bytes),
-    /// Written from feature level 9 on.
+    /// A checksum of the answers of a range of entries. Written from feature level 9 on.
     Results(PartitionId, Results),
-    /// The last operation in the snapshot of a compaction, or a later applied one. Written from feature level 10 on.
+    /// The last operation in the snapshot of a compaction, or a later applied one. Written from
+    /// feature level 10 on.
     LastWrite(PartitionId, Position),
 }
 
@@ -52,14 +55,15 @@ pub(crate) enum Change {
 pub(crate) struct Layout {
     /// The last entry that the pages have.
     pub(crate) pages_at: Position,
-    /// The states without pages, each with the position that its store has kept. No later operation of that state
-    /// precedes the log.
+    /// The states without pages, each with the position that its store has kept. All later
+    /// operations of that state are in the log.
     pub(crate) kept: Vec<(String, Position)>,
 }
 
 impl Change {
-    /// Returns the change for a snapshot after which the log starts at `position`, in the oldest form that can hold it.
-    /// That of one in pages alone is `whole`.
+    /// Returns the change for a snapshot after which the log starts at `position`, in the oldest
+    /// variant that can represent it. `whole` is the variant for a snapshot that is entirely in
+    /// pages.
     pub(crate) fn snapshot(
         partition: PartitionId,
         position: Position,
@@ -119,7 +123,8 @@ impl Change {
     }
 }
 
-/// The cluster and the node that the WAL belongs to. A change of the cluster discards all earlier records.
+/// The cluster and the node that the WAL belongs to. A change of the cluster discards all earlier
+/// records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Owner {
     pub(crate) cluster: Option<String>,

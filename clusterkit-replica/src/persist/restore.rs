@@ -1,8 +1,9 @@
 //! Restores the stores from the WAL at startup, or checks that durable ones match the WAL.
 //!
-//! This is the second pass over the WAL, after `index`. It has one record in memory at a time, and applies committed
-//! entries as it meets them. Of each log, only the tail stays in memory. The stores of a partition may be at different
-//! positions: each gets the entries that it lacks, up to the newest one.
+//! This is the second pass over the WAL, after `index`. It has one record in memory at a time, and
+//! applies committed entries as it meets them. Of each log, only the tail stays in memory. The
+//! stores of a partition may be at different positions: each store gets the entries that it lacks,
+//! up to the position of the most advanced store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -42,14 +43,14 @@ struct Replay {
 /// Where a store gets its data from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
-    /// It has kept the entries up to this one.
+    /// The store has itself kept the entries up to this sequence number.
     Itself(u64),
     Spool,
     Pages,
 }
 
-/// Restores the replicas of the WAL into `machine`, and returns them. Changes nothing if a store does not match them,
-/// or lacks one of their states.
+/// Restores the replicas of the WAL into `machine`, and returns them. Changes nothing if a store
+/// does not match them, or lacks one of their states.
 pub(crate) fn restore(
     machine: &Machine,
     disk: &Disk,
@@ -118,7 +119,8 @@ pub(crate) fn restore(
     replicas.into_iter().map(finish).collect()
 }
 
-/// Applies the entries of a restored replica that are not known to be committed. It must never be in sync again.
+/// Applies the entries of a restored replica that are not known to be committed. The replica must
+/// never be in sync again afterwards.
 pub(crate) fn apply_tail(
     machine: &Machine,
     disk: &Disk,
@@ -194,7 +196,7 @@ impl Replay {
         self.fill(machine, Source::Spool, pages)
     }
 
-    /// Restores `pages`, except into the stores that have another `source`.
+    /// Restores `pages`, but skips the pages of the stores whose source is not `source`.
     fn fill(
         &self,
         machine: &Machine,
@@ -231,7 +233,8 @@ impl Replay {
         committed.map_or(0, |position| position.seq)
     }
 
-    /// Appends those `entries` of the change `number` that no later change replaces, and applies the committed ones.
+    /// Appends those `entries` of the change `number` that no later change replaces, and applies
+    /// the committed ones.
     fn append(
         &mut self,
         machine: &Machine,
@@ -247,7 +250,7 @@ impl Replay {
         let last_valid = self.index.position.seq + self.index.surviving(number);
         let partition = self.partition;
         let pages_at = self.index.layout.pages_at.seq;
-        // What one store has applied is committed, or a quorum has it.
+        // An entry that any store has applied is committed, or a quorum has it.
         let starts = (0..self.sources.len()).map(|state| self.start_of(state));
         let newest = starts.fold(pages_at, u64::max);
         let target = self.committed().max(newest);
@@ -266,7 +269,8 @@ impl Replay {
                 let mut due = machine.prepare(Position { epoch, seq }, entry.clone())?;
                 due.was_kept = due.state.is_some_and(|state| seq <= self.start_of(state));
                 due.is_inherited = true;
-                // Its page would stand in for data that has changed since.
+                // The state has ignored a field of its snapshot, so that snapshot's page is used in
+                // place of its data. Applying this entry would make the page outdated.
                 if let Some(state) = due.state.filter(|_| has_halted && !due.was_kept)
                     && machine.halts.unread(partition, state).is_some()
                 {
@@ -343,7 +347,8 @@ fn find_source(
     let expected = index.layout.kept.iter().find(|entry| entry.0 == state.name);
     let kept = state.store.kept(partition)?;
     let expected = expected.map(|entry| entry.1);
-    // Pages may bring the position with them, before the last page has arrived.
+    // A store may report a snapshot's position before the last page has arrived, because the pages
+    // may contain the position. So that position alone does not prove that the store is complete.
     let is_usable = |kept: &Position| match expected {
         Some(expected) => (!is_spooled && *kept == expected) || index.has_entry(*kept),
         None => *kept != index.layout.pages_at && index.has_entry(*kept),
@@ -384,7 +389,8 @@ fn describe(state: &NamedState) -> String {
     }
 }
 
-/// Returns the error for data that a store has rejected where its replica cannot halt.
+/// Returns the error for data that a store has rejected at a point at which its replica cannot
+/// halt.
 fn rejected(machine: &Machine, partition: PartitionId) -> StoreError {
     let halt = machine.halts.get(partition);
     let reason = halt.map(|halt| format!("at {}: {}", halt.position, halt.reason));

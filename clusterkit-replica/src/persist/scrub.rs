@@ -23,7 +23,8 @@ impl Disk {
         Ok(WalScrub { reader, end })
     }
 
-    /// Reads the next records, and has the WAL rewritten if one is damaged. Returns what is left. Blocks.
+    /// Reads the next records, and requests a rewrite of the WAL if one of them is damaged. Returns
+    /// the part that is left to read. Blocks.
     pub(crate) fn continue_scrub(
         &self,
         mut scrub: WalScrub,

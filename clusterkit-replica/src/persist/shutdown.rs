@@ -1,5 +1,5 @@
-//! The clean-shutdown marker: a file beside the WAL that says where the WAL ended. `protocol::unclean` has the rules for
-//! the replicas that it does not vouch for.
+//! The clean-shutdown marker: a file beside the WAL that says where the WAL ended.
+//! `protocol::unclean` has the rules for the replicas that the marker does not show to be clean.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,15 +14,16 @@ use crate::persist::writer::Disk;
 
 const FILE: &str = "replica.stopped";
 
-/// How much of the WAL's end the marker has a hash of, in bytes.
+/// The number of bytes at the end of the WAL that the marker's hash covers.
 const HASHED_BYTES: u64 = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
 struct Marker {
-    /// Its label changes with every start, which makes the marker void.
+    /// The owner of the WAL. Its label changes with every start, which invalidates the marker.
     owner: Owner,
     wal_bytes: u64,
-    /// A copy from before a compaction can have the same size. Earlier builds wrote no hash.
+    /// A hash of the WAL's end, because a copy of the WAL from before a compaction can have the
+    /// same size. Earlier builds wrote no hash.
     #[serde(default)]
     end_hash: Option<u64>,
     /// The replicas that were still unclean from an earlier crash.
@@ -32,7 +33,8 @@ struct Marker {
 impl Disk {
     /// Writes the marker. Nothing may be appended to the WAL afterwards.
     pub(crate) fn mark_clean_shutdown(&self, unclean: BTreeSet<PartitionId>) -> io::Result<()> {
-        // An earlier shutdown has closed the WAL, and the directory may have another process by now.
+        // An earlier shutdown has closed the WAL, and another process may be using the directory by
+        // now.
         if self.wal().size() == 0 {
             return Ok(());
         }
@@ -45,7 +47,8 @@ impl Disk {
         self.directory().publish(FILE, &encode_whole(&marker)?)
     }
 
-    /// Returns the replicas that may have lost their end, or `None` if all may. Call it before the node starts.
+    /// Returns the replicas that may have lost the end of their log, or `None` if any replica may
+    /// have. Call it before the node starts.
     pub(crate) fn unclean_replicas(&self) -> Option<BTreeSet<PartitionId>> {
         if self.owner() == Owner::default() {
             // The cluster knows from the missing label that this WAL is new.

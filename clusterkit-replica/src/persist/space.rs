@@ -1,12 +1,15 @@
-//! [`Space`]: decides when the WAL is compacted, and when writes are refused for lack of disk space. Sans-IO; `writer`
-//! drives it.
+//! [`Space`]: decides when the WAL is compacted, and when writes are refused for lack of disk
+//! space. Sans-IO; `writer` drives it.
 //!
-//! A compaction writes all live data into a second file, so that much space must stay available, and a reserve for the
-//! Raft store and for deletes. What is available beyond both is the *headroom*. A write takes twice its size from it:
-//! once in the WAL, and once as possibly live data. Only a compaction shows how much data is live. A store with a
-//! write buffer takes its space only later, so more is set aside for it, also until the next compaction.
+//! A compaction writes all live data into a second file, so that much space must stay available,
+//! plus a reserve for the Raft store and for deletes. The space that is available beyond both is
+//! the *headroom*. A write takes twice its size from the headroom: once in the WAL, and once as
+//! possibly live data. Only a compaction shows how much data is live. A store with a write buffer
+//! uses its disk space only later, so further space is set aside for it, which also lasts until the
+//! next compaction.
 //!
-//! A compaction starts before the headroom is used up. The disk is *full* when little headroom is left after one.
+//! A compaction starts before the headroom is used up. The disk is *full* when little headroom is
+//! left after a compaction.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -16,29 +19,31 @@ use clusterkit::internal::{MemoryBudget, Pool};
 
 use crate::store::PAGE_BYTES;
 
-/// A WAL of this size is compacted only for lack of space, in bytes.
+/// A WAL of up to this many bytes is compacted only for lack of space.
 const SMALL_WAL_BYTES: i64 = 8 << 20;
 
-/// The reserve is a sixteenth of the space that the WAL has or could take, and at least this many bytes.
+/// The reserve is a sixteenth of the space that the WAL has or could take, and at least this many
+/// bytes.
 const RESERVE_MIN_BYTES: i64 = 4 << 20;
 
 /// With this headroom, not even the largest operation waits for a compaction.
 const AMPLE_HEADROOM_BYTES: i64 = 32 << 20;
 
-/// How many times its size a buffered change may take on the disk: a small record makes a B-tree copy two pages.
+/// How many times its size a buffered change may take on the disk: a small record makes a B-tree
+/// copy two pages.
 const FLUSH_AMPLIFICATION: i64 = 64;
 
 /// How many times its size a large value may take in a store: redb rounds it up to a power of two.
 const VALUE_AMPLIFICATION: i64 = 2;
 
-/// Not even a delete takes the last bytes.
+/// The number of bytes that must always stay free. Not even a delete may take them.
 const FLOOR_BYTES: i64 = 32 << 10;
 
 /// The available space of a disk that does not report it.
 const UNLIMITED: i64 = 1 << 60;
 
-/// How many ticks of the watchdog a disk counts as full after a refusal, and the backoff after a failed compaction:
-/// 5 s.
+/// The number of watchdog ticks (5 s) for which a disk counts as full after a refused write. It is
+/// also the backoff after a failed compaction.
 const HOLD_TICKS: u32 = 20;
 
 /// The shortest pause between two compactions on a full disk, in ticks: 1 s.
@@ -47,11 +52,11 @@ const PAUSE_TICKS: u32 = 4;
 /// After this many ticks without a write, the WAL is idle: 1 s.
 const IDLE_TICKS: u32 = 4;
 
-/// What becomes of a write.
+/// The decision whether a write is admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     Accept,
-    /// A compaction may make room for it.
+    /// The write should wait, because a compaction may make room for it.
     Wait,
     Refuse,
 }
@@ -63,11 +68,13 @@ pub(crate) struct Space {
     wal: i64,
     /// The size of the WAL after the last compaction.
     compacted: i64,
-    /// How much of `compacted` may stem from writes during that compaction. It postpones the next one only under load.
+    /// How much of `compacted` may stem from writes during that compaction. This part postpones the
+    /// next compaction only under load.
     concurrent: i64,
     /// The ticks since the last write.
     idle_ticks: u32,
-    /// The size of the write buffers of the stores. A compaction empties them, so the WAL may grow by as much.
+    /// The size of the write buffers of the stores. A compaction has to flush them, so the WAL may
+    /// grow by that much more before one is due.
     buffer_capacity: i64,
     memory: MemoryBudget,
     /// What was submitted to the WAL and is not written yet.
@@ -83,7 +90,7 @@ pub(crate) struct Space {
     /// What the stores need for the snapshots that are being fetched.
     incoming: BTreeMap<PartitionId, Weak<i64>>,
     compaction: Option<Compaction>,
-    /// Whether another compaction could have a better result than the last one.
+    /// Whether another compaction could free more space than the last one did.
     is_dirty: bool,
     is_requested: bool,
     /// Whether the node is shutting down.
@@ -102,9 +109,9 @@ pub(crate) struct Space {
 #[derive(Debug, Default)]
 struct Compaction {
     copied: i64,
-    /// The size of the entries that were first submitted while it ran.
+    /// The size of the entries that were first submitted while the compaction ran.
     new_entries: i64,
-    /// The available space that it must leave.
+    /// The available space that the compaction must leave.
     floor: i64,
     ticks: u32,
 }
@@ -114,7 +121,8 @@ fn signed(bytes: impl TryInto<i64>) -> i64 {
 }
 
 impl Space {
-    /// Returns the use of a disk whose WAL has these partitions, each with the size of its snapshot and of its entries.
+    /// Returns the use of a disk whose WAL has these partitions, each with the size of its snapshot
+    /// and of its entries.
     pub(crate) fn new(partitions: impl Iterator<Item = (PartitionId, usize, usize)>) -> Self {
         let mut space = Self::default();
         for (partition, snapshot, entries) in partitions {
@@ -155,7 +163,7 @@ impl Space {
         }
     }
 
-    /// Returns what entries take from the headroom.
+    /// Returns how much headroom entries of `entry_bytes` take.
     const fn cost(&self, entry_bytes: i64) -> i64 {
         2 * entry_bytes + self.claim_for(entry_bytes)
     }
@@ -177,7 +185,8 @@ impl Space {
         self.size(partition).unsigned_abs()
     }
 
-    /// Returns how much more data fits after the next compaction, unless the disk does not report its space.
+    /// Returns how much more data fits after the next compaction, unless the disk does not report
+    /// its space.
     pub(crate) fn room(&self) -> Option<u64> {
         let garbage = (self.wal + self.copied() - self.live).max(0);
         let room = if self.is_full {
@@ -221,7 +230,8 @@ impl Space {
         }
     }
 
-    /// Records that `bytes` of the appended entries are old ones, which the compaction has submitted again.
+    /// Records that `bytes` of the appended entries are old ones, which the compaction has
+    /// submitted again.
     pub(crate) fn resubmitted(&mut self, bytes: usize) {
         if let Some(compaction) = &mut self.compaction {
             compaction.new_entries -= signed(bytes);
@@ -249,7 +259,7 @@ impl Space {
 
     /// Records that the compaction is about to write its snapshot of `partition`.
     pub(crate) fn snapshotted(&mut self, partition: PartitionId, bytes: usize) {
-        // It submits the entries again that the stores lack.
+        // The compaction submits the entries that the stores lack again, which renews their claim.
         self.release_claim(partition);
         self.resize(partition, signed(bytes));
         self.pending += signed(bytes);
@@ -258,7 +268,8 @@ impl Space {
         }
     }
 
-    /// Records the `available` space and the size of the `wal`, after `written` of the submitted bytes were written.
+    /// Records the `available` space and the size of the `wal`, after `written` of the submitted
+    /// bytes were written.
     pub(crate) fn measured(&mut self, available: Option<u64>, wal: u64, written: usize) {
         self.available = available.map_or(UNLIMITED, signed);
         self.wal = signed(wal);
@@ -283,7 +294,8 @@ impl Space {
         self.refused();
     }
 
-    /// Records that a write was refused: the disk counts as full for a while, also if smaller writes would fit.
+    /// Records that a write was refused: the disk counts as full for a while, also if smaller
+    /// writes would fit.
     pub(crate) const fn refused(&mut self) {
         self.is_full = true;
         self.hold = HOLD_TICKS;
@@ -323,12 +335,14 @@ impl Space {
         Admission::Refuse
     }
 
-    /// Returns whether this replica accepts entries from its primary. It uses half of the reserve for those that are
-    /// sent before the primary knows of the full disk. If it `is_needed`, the primary accepts only deletes.
+    /// Returns whether this replica accepts entries from its primary. It uses half of the reserve
+    /// for the entries that are sent before the primary knows of the full disk. If the partition
+    /// needs this replica (`is_needed`), the primary accepts only deletes.
     pub(crate) fn accepts_entries(&self, bytes: usize, is_needed: bool) -> bool {
         let size = signed(bytes);
         let fits = self.cost(size) <= self.headroom() + self.reserve() / 2;
-        // Large entries are writes that several primaries have accepted at once. A store that finds no space stops the node.
+        // Large entries are writes that several primaries have accepted at once. They must leave
+        // space for the stores, because a store that finds no space stops the node.
         let unflushed = self.claimed / VALUE_AMPLIFICATION;
         // The next compaction may copy the unflushed entries.
         let spares_stores = self.claim_for(size) <= FLOOR_BYTES
@@ -336,7 +350,8 @@ impl Space {
         bytes == 0 || ((fits || (is_needed && spares_stores)) && self.can_write(bytes))
     }
 
-    /// Keeps the space for a snapshot of `partition` from other snapshots, until the result is dropped.
+    /// Reserves the space for a snapshot of `partition` against other snapshots, until the result
+    /// is dropped.
     pub(crate) fn claim_snapshot(&mut self, partition: PartitionId, bytes: usize) -> Arc<i64> {
         let claim = Arc::new(self.claim_for(signed(bytes + bytes.min(PAGE_BYTES))));
         self.incoming.retain(|_, claim| claim.strong_count() > 0);
@@ -344,8 +359,9 @@ impl Space {
         claim
     }
 
-    /// Returns whether this replica accepts a snapshot of `partition`. Most of the reserve is open to one that
-    /// `is_needed` or makes the partition smaller: otherwise a replica that has missed deletes could never catch up.
+    /// Returns whether this replica accepts a snapshot of `partition`. The snapshot may use most of
+    /// the reserve if the replica `is_needed`, or if the snapshot makes the partition smaller:
+    /// otherwise a replica that has missed deletes could never catch up.
     pub(crate) fn accepts_snapshot(
         &mut self,
         partition: PartitionId,
@@ -366,7 +382,8 @@ impl Space {
         let taken: i64 = others
             .filter_map(|(_, claim)| Some(*claim.upgrade()?))
             .sum();
-        // No measurement has seen the last page of its spool yet.
+        // The last page in the snapshot's spool file is not included in any measurement of the
+        // space yet.
         let unmeasured = self.claim_for(signed(bytes.min(PAGE_BYTES)));
         let accepts = 2 * new - old + unmeasured + taken <= limit && self.can_write(bytes);
         self.is_requested |= !accepts && self.is_dirty;
@@ -394,7 +411,7 @@ impl Space {
         self.is_last
     }
 
-    /// Returns whether a compaction runs, or one that was requested is about to start.
+    /// Returns whether a compaction is running, or a requested compaction is about to start.
     pub(crate) fn awaits_compaction(&self) -> bool {
         self.compaction.is_some() || (self.is_requested && self.may_reclaim())
     }
@@ -404,18 +421,20 @@ impl Space {
         self.small_wal() + 2 * self.compacted
     }
 
-    /// Returns that size for a WAL without snapshots.
+    /// Returns the size from which a WAL without snapshots is compacted although there is space.
     pub(super) fn small_wal(&self) -> i64 {
         (SMALL_WAL_BYTES + self.buffer_capacity).min(signed(self.memory.share(Pool::Wal)))
     }
 
     fn wants_compaction(&self) -> bool {
-        // Three quarters of the headroom after the last compaction are used. The rest is for writes during this one.
+        // Space is tight once three quarters of the headroom after the last compaction are used.
+        // The rest is for the writes during the next compaction.
         let is_tight = self.cost(self.wal - self.compacted) >= 3 * self.headroom();
         is_tight || self.is_full || self.is_requested
     }
 
-    /// Returns whether the compaction may take its time: nothing waits for it, and the WAL is only a little too large.
+    /// Returns whether the compaction may take its time: nothing waits for it, and the WAL is only
+    /// a little too large.
     pub(crate) fn is_compaction_routine(&self) -> bool {
         let limit = self.wal_limit();
         let is_awaited =
@@ -452,7 +471,8 @@ impl Space {
         signed(bytes) + floor <= self.free()
     }
 
-    /// Records the end of the compaction, with the `available` space and the size of the `wal` after it.
+    /// Records the end of the compaction, with the `available` space and the size of the `wal`
+    /// after it.
     pub(crate) fn end_compaction(&mut self, is_complete: bool, available: Option<u64>, wal: u64) {
         let ended = self.compaction.take().unwrap_or_default();
         let ticks = ended.ticks;

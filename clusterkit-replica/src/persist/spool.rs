@@ -1,9 +1,9 @@
-//! [`Spool`]: a file that buffers a snapshot on its way into a store that
-//! [keeps snapshots](crate::Store::keeps_snapshots), so that it passes through neither memory nor the WAL.
+//! [`Spool`]: a file that buffers a snapshot on its way into a store that [keeps
+//! snapshots](crate::Store::keeps_snapshots), so that it passes through neither memory nor the WAL.
 //!
-//! The old replica stays until the file is complete and durable. Then one WAL record switches to the snapshot, and the
-//! store is filled from the file. After a crash in between, `restore` fills it again. The file is deleted once the store
-//! has kept the snapshot.
+//! The old replica stays until the file is complete and durable. Then one WAL record switches to
+//! the snapshot, and the store is filled from the file. After a crash in between, `restore` fills
+//! it again. The file is deleted once the store has kept the snapshot.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,13 +17,15 @@ use clusterkit_base::disk::wal::Tail;
 use crate::persist::record::encode_whole;
 use crate::position::Position;
 
-/// A spool gets an fsync after this many bytes. One long fsync at its end would delay those of the WAL.
+/// A spool gets an fsync after this many bytes. One long fsync at its end would delay the fsyncs of
+/// the WAL.
 const SYNC_BYTES: usize = 4 << 20;
 
 /// The number of file names. A directory cannot be listed, so a start looks for each of them.
 const FILES_MAX: u8 = 16;
 
-/// The first byte of a record with a page, and the only one of the last record. The first record names the snapshot.
+/// The first byte of a record with a page. The last record consists of only the byte `END`, and the
+/// first record names the snapshot.
 const PAGE: u8 = 1;
 const END: u8 = 0;
 
@@ -44,7 +46,8 @@ pub(crate) struct Spool {
     name: Name,
 }
 
-/// Deletes the file and frees its name when it is dropped, unless the WAL may refer to it.
+/// The name of a spool file. Dropping it deletes the file and frees the name, unless the WAL may
+/// refer to the file.
 #[derive(Debug)]
 struct Name {
     spools: Arc<Spools>,
@@ -172,7 +175,8 @@ impl Spool {
         }
     }
 
-    /// Keeps the file until [`Self::delete`] is called. Call it before the WAL refers to the snapshot.
+    /// Keeps the file until [`Self::delete`] is called. Call it before the WAL refers to the
+    /// snapshot.
     pub(crate) const fn retain(&mut self) {
         self.name.is_needed = true;
     }

@@ -1,5 +1,6 @@
-//! [`Suspects`]: the file that lists the replicas which may differ from the others, until they are known to be equal. A
-//! restart must not hide that, although a store or a snapshot has kept the result.
+//! [`Suspects`]: the file that lists the replicas which may differ from the others, until they are
+//! known to be equal. A restart must not hide such a difference, even though a store or a snapshot
+//! has kept the differing result.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,7 @@ pub(crate) struct Suspects {
 }
 
 impl Suspects {
-    /// Returns what the file should have.
+    /// Returns the content that the file should have now.
     pub(crate) fn of(machine: &Machine) -> Self {
         let halts = machine.halts.all();
         let halted_by = |is_cause: fn(&Cause) -> bool| {
@@ -44,7 +45,8 @@ impl Suspects {
 }
 
 impl Disk {
-    /// Halts or marks the replicas in the file. Call it after the replay, whose panics count as earlier ones too.
+    /// Halts or marks the replicas in the file. Call it after the replay: panics during the replay
+    /// also count as panics of an earlier process.
     pub(crate) fn load_suspects(&self, machine: &Machine) -> Result<(), StoreError> {
         let decode = |bytes: &[u8]| {
             codec::decode_own(FILE, bytes).inspect_err(|error| {
@@ -74,7 +76,7 @@ impl Disk {
         self.save_suspects(machine).map(drop)
     }
 
-    /// Returns what it has saved.
+    /// Saves the current suspects of `machine`, and returns them.
     pub(crate) fn save_suspects(&self, machine: &Machine) -> Result<Suspects, StoreError> {
         let suspects = Suspects::of(machine);
         if suspects == Suspects::default() {

@@ -65,7 +65,8 @@ impl Fixture {
         open(&self.1, InMemory::<Letters>::default()).0
     }
 
-    /// Returns the letters of each replica: those in the store, `+`, and those that are only in the log.
+    /// Returns the letters of each replica: those in the store, `+`, and those that are only in the
+    /// log.
     fn content(&self) -> Vec<(PartitionId, String)> {
         let (_, replicas, store) = open(&self.1, InMemory::<Letters>::default());
         let letters = |(partition, replica): (_, ReplicaState)| {
@@ -168,8 +169,8 @@ fn entries_in_a_snapshot_are_not_replayed() {
     fixture.assert_content(&[(P, "ab+cd")]);
 }
 
-/// Returns the keys of an `OnDisk` store and the end of its log after a start. The store had kept `a`, and a compaction
-/// has taken its snapshot after `c`.
+/// Returns the keys of an `OnDisk` store and the end of its log after a start. The store had kept
+/// `a`, and a compaction has taken its snapshot after `c`.
 fn start_after_compaction(later: Vec<Change>) -> (String, Position) {
     let fixture = Fixture::new();
     let store = OnDisk::<Letters>::open_in(&fixture.1).unwrap();
@@ -339,7 +340,8 @@ fn a_damaged_file_is_set_aside() {
     assert!(fixture.0.path().join("replica.log.damaged").exists());
 }
 
-/// Takes the steps of `partitions::install` for a snapshot at position 5. Sets `has_switched` once the WAL has.
+/// Takes the steps of `partitions::install` for a snapshot at position 5. Sets `has_switched` once
+/// the WAL has switched to the snapshot.
 fn install(
     disk: &Disk,
     store: &impl Store,

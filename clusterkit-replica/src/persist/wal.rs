@@ -1,15 +1,16 @@
-//! [`Wal`]: the write-ahead log, an append-only file of checksummed records. A record is durable when [`Wal::append`]
-//! returns. [`Tail`] has the layout of a record, and `record` its content.
+//! [`Wal`]: the write-ahead log, an append-only file of checksummed records. A record is durable
+//! when [`Wal::append`] returns. [`Tail`] defines the layout of a record, and the module `record`
+//! defines its content.
 //!
-//! For a compaction, the caller writes what is still needed to a second file, which then replaces the first. Until
-//! then, new records go to both.
+//! For a compaction, the caller writes what is still needed to a second file, which then replaces
+//! the first. Until then, new records go to both.
 //!
-//! The file is preallocated with zeros after the last record, because an fsync is faster if the length does not change.
-//! The zeros also identify a torn write: the sectors of the last record that a crash left unwritten are zeros. Any
-//! other damage is corruption, and an error.
+//! The file is preallocated with zeros after the last record, because an fsync is faster if the
+//! length does not change. The zeros also identify a torn write: the sectors of the last record
+//! that a crash left unwritten are zeros. Any other damage is corruption, and an error.
 //!
-//! A ballast file takes up some space while there is plenty. It is deleted when the disk is full, so that the node can
-//! still start and delete data.
+//! A ballast file takes up some space while there is plenty. It is deleted when the disk is full,
+//! so that the node can still start and delete data.
 
 use std::fmt::Display;
 use std::io;
@@ -37,7 +38,7 @@ const COMPACTED: &str = "replica.log.new";
 /// The name of the ballast file.
 const BALLAST: &str = "replica.ballast";
 
-/// Its size, in bytes.
+/// The size of the ballast file, in bytes.
 const BALLAST_BYTES: u32 = 4 << 20;
 
 /// With fewer available bytes, the ballast is deleted and nothing is preallocated.
@@ -50,7 +51,8 @@ const LOCK: &str = "replica.lock";
 pub(crate) struct Wal {
     directory: Arc<dyn Directory>,
     files: Mutex<Option<Files>>,
-    /// The recorded end, if the file did not reach it when it was opened.
+    /// The end that the end file has recorded, if the WAL did not reach that end when it was
+    /// opened.
     missed_end: Option<End>,
 }
 
@@ -60,7 +62,7 @@ struct Files {
     /// The compacted file that is to replace the current one.
     next: Option<Tail>,
     end: EndFile,
-    /// Whether the ballast exists, or could not be written.
+    /// Whether the ballast exists. It is also set if the ballast could not be written.
     has_ballast: bool,
     is_scarce: bool,
     /// Whether it is unknown which file has the name [`FILE`]. Nothing can be appended then.
@@ -70,7 +72,8 @@ struct Files {
 }
 
 impl Wal {
-    /// Opens the WAL in `directory`, and calls `replay` with each record. Creates the directory and the file if needed.
+    /// Opens the WAL in `directory`, and calls `replay` with each record. Creates the directory and
+    /// the file if needed.
     pub(crate) fn open(
         directory: &Arc<dyn Directory>,
         mut replay: impl FnMut(&[u8]) -> Result<(), String>,
@@ -122,7 +125,8 @@ impl Wal {
                 }
                 let mut tail = Tail::at_start(file.into(), length);
                 while let Some(record) = tail.read().map_err(failed)? {
-                    // The checksum is valid, so this is no corruption: another build wrote the record, and can read it.
+                    // The checksum is valid, so this is no corruption: another build wrote the
+                    // record, and can read it.
                     replay(&record).map_err(|error| failed(io::Error::other(error)))?;
                     missed_end.take_if(|end| end.is_at(&tail));
                 }
@@ -132,8 +136,8 @@ impl Wal {
                         tail.number
                     )));
                 }
-                // The next record needs zeros after it. A process that was killed may have left records that it did not
-                // sync.
+                // Truncate and sync: the next record needs zeros after it, and a process that was
+                // killed may have left records that it did not sync.
                 tail.truncate().map_err(failed)?;
                 // The process that renamed the file may have stopped before this sync.
                 directory.sync().map_err(failed)?;
@@ -162,7 +166,8 @@ impl Wal {
         self.missed_end.is_some_and(|end| end.has_label(label))
     }
 
-    /// Records the end after each further append. `label` is that of this process, and must be durable.
+    /// From now on, records the end after each append. `label` is the label of this process, and
+    /// must already be durable.
     pub(super) fn track_end(&self, label: &str) -> Result<(), StorageError> {
         self.with(|files| {
             files.end.set_label(label);
@@ -199,10 +204,11 @@ impl Wal {
             .ok_or_else(full)
     }
 
-    /// Appends the pieces of `record` to the current file and fsyncs it. During a compaction, also appends them to the
-    /// compacted file.
+    /// Appends the pieces of `record` to the current file and fsyncs it. During a compaction, also
+    /// appends them to the compacted file.
     ///
-    /// Returns false if the disk is full. Nothing was appended then, and any compaction is cancelled.
+    /// Returns false if the disk is full. Nothing was appended then, and any compaction is
+    /// cancelled.
     pub(crate) fn try_append(&self, record: &[Bytes]) -> Result<bool, StorageError> {
         self.with(|files| {
             if let Some(next) = &mut files.next
@@ -232,8 +238,8 @@ impl Wal {
         })
     }
 
-    /// Returns the available space on the disk, if it is known. Before that, writes or deletes the ballast if that is
-    /// due.
+    /// Returns the available space on the disk, if it is known. Before that, writes or deletes the
+    /// ballast if that is due.
     pub(crate) fn available_space(&self) -> Result<Option<u64>, StorageError> {
         let available = || self.directory.available_space().ok().flatten();
         self.with(|files| {
@@ -271,8 +277,9 @@ impl Wal {
         })
     }
 
-    /// Makes `record` the next one of the compacted file only. The caller writes it while appends continue behind it,
-    /// and must cancel the compaction if it does not. Returns `None` if the compaction was cancelled.
+    /// Reserves the next place in the compacted file for `record`, which the current file does not
+    /// get. The caller writes the record while appends continue after it, and must cancel the
+    /// compaction if it does not write it. Returns `None` if the compaction was cancelled.
     pub(super) fn reserve(&self, record: &[Bytes]) -> Result<Option<RecordWriter>, StorageError> {
         let place = self.with(|files| {
             Ok(files.next.as_mut().map(|next| {
@@ -284,14 +291,16 @@ impl Wal {
         Ok(place.map(|place| RecordWriter::new(place, record)))
     }
 
-    /// Fsyncs the compacted file while appends continue. After an error, the caller must cancel the compaction.
+    /// Fsyncs the compacted file while appends continue. After an error, the caller must cancel the
+    /// compaction.
     pub(crate) fn sync_compacted(&self) -> Result<(), StorageError> {
         let file = self.with(|files| Ok(files.next.as_ref().map(|next| Arc::clone(&next.file))))?;
         let synced = file.map_or(Ok(()), |file| file.sync());
         synced.map_err(|source| StorageError::of_file(&self.path(), source))
     }
 
-    /// Deletes the compacted file, if there still is one: it cannot be completed because of `error`.
+    /// Deletes the compacted file, if there still is one: it cannot be completed because of
+    /// `error`.
     pub(crate) fn cancel_compaction(&self, error: &dyn Display) -> Result<(), StorageError> {
         self.with(|files| match files.next {
             Some(_) => self.abort_compaction(files, error),
@@ -305,7 +314,8 @@ impl Wal {
         self.directory.remove(COMPACTED).map(drop)
     }
 
-    /// Replaces the current file by the compacted one. Returns false if the compaction was cancelled.
+    /// Replaces the current file by the compacted one. Returns false if the compaction was
+    /// cancelled.
     pub(crate) fn finish_compaction(&self) -> Result<bool, StorageError> {
         let replaced = self.with(|files| {
             let Some(next) = files.next.take() else {
@@ -316,7 +326,8 @@ impl Wal {
             let replaced = std::mem::replace(&mut files.current, next);
             self.record_end(files).map(|()| Some(replaced))
         })?;
-        // Closing the old file frees its blocks, which takes long. Appends do not wait for that.
+        // Closing the old file frees its blocks, which takes long. It is closed outside the lock,
+        // so that appends do not wait for that.
         Ok(replaced.is_some())
     }
 
@@ -347,8 +358,8 @@ impl Wal {
     }
 }
 
-/// Fails for a directory without the file `name` that has to be migrated: it must not get new files. The node reports
-/// other defects.
+/// Fails if the directory lacks the file `name` and is in an older format that has to be migrated:
+/// such a directory must not get new files. The node reports other defects.
 pub(crate) fn refuse_older_format(
     directory: &Arc<dyn Directory>,
     name: &str,
@@ -418,7 +429,7 @@ mod tests {
         }
     }
 
-    /// Records without zeros, with lengths around those of headers and sectors.
+    /// Returns records without zeros, with lengths close to the sizes of a header and of a sector.
     fn records() -> Vec<Vec<u8>> {
         let lengths = [1, 31, 32, 33, 400, 512, 700, 5_000];
         lengths.map(|length| vec![7; length]).to_vec()

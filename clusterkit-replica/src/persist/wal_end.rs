@@ -1,8 +1,9 @@
 //! [`EndFile`]: a file beside the WAL that names its last durable record.
 //!
-//! Records that a disk loses after their fsync look as if they were never written. This file reveals the loss. It is written
-//! after each fsync and needs none itself: it may lag after a power failure, but is never ahead. `protocol::unclean` has
-//! the rules for a loss that it misses.
+//! Records that a disk loses after their fsync look as if they were never written. This file
+//! reveals the loss. It is written after each fsync of the WAL, and needs no fsync itself: it may
+//! lag after a power failure, but is never ahead. `protocol::unclean` has the rules for a loss that
+//! the file misses.
 
 use std::io;
 
@@ -15,7 +16,8 @@ const FILE: &str = "replica.log.end";
 /// A place in the WAL up to which all records were durable.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct End {
-    /// Every start changes the label. So the file becomes void when a build that does not write it has used the WAL.
+    /// The hash of the node's label, which changes with every start. So the file becomes invalid
+    /// when a build that does not write this file has used the WAL.
     label_hash: u64,
     number: u64,
     offset: u64,
@@ -57,7 +59,8 @@ impl End {
 #[derive(Debug, Default)]
 pub(super) struct EndFile {
     file: Option<Box<dyn DiskFile>>,
-    /// Until this process has written its label, the file must keep the evidence of the last one.
+    /// The hash of this process's label. It is `None` until the label is written, because until
+    /// then the file must keep the end that the previous process recorded.
     label_hash: Option<u64>,
 }
 
@@ -83,7 +86,8 @@ impl EndFile {
         file.write(0, &end.encode())
     }
 
-    /// Call this before another file gets the name of the WAL. A crash that undoes the removal also undoes the rename.
+    /// Call this before another file gets the name of the WAL. A crash that undoes the removal also
+    /// undoes the rename.
     pub(super) fn remove(&mut self, directory: &dyn Directory) -> io::Result<()> {
         self.file = None;
         directory.remove(FILE).map(drop)
@@ -108,7 +112,8 @@ mod tests {
         opened.unwrap().0
     }
 
-    /// Starts process `count` as a node does. Also returns the first process whose writes are all there.
+    /// Starts process `count` as a node does. Also returns the first process whose writes are all
+    /// there.
     fn start(disk: &SimDisk, count: u64) -> (Disk, u64) {
         let opened = open(disk);
         let found = opened.label().read_label().unwrap();

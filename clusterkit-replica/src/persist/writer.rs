@@ -1,8 +1,9 @@
 //! [`Disk`]: persists all replicas of a node in one [`Wal`], with group commit and compaction.
 //!
-//! Each record has the changes of all partitions since the previous record, and takes one fsync. Changes that are
-//! submitted meanwhile go into the next record. The entries of one replication request are only *staged* until all are
-//! there, or the first of them would get an fsync of its own.
+//! Each record has the changes of all partitions since the previous record, and takes one fsync.
+//! Changes that are submitted meanwhile go into the next record. The entries of one replication
+//! request are only *staged* until all of them are there; otherwise the first of them would get an
+//! fsync of its own.
 //!
 //! `space` decides when a compaction is due, and `crate::compaction` runs it on another thread.
 
@@ -60,16 +61,17 @@ pub(crate) struct Disk {
 #[derive(Default)]
 struct Batch {
     changes: Vec<Change>,
-    /// They wait for the next record, and cause none.
+    /// Answers wait for the next record, and do not trigger a record themselves.
     answers: Vec<Change>,
-    /// Whether one of them belongs to a request id, and so causes a record after [`ANSWER_DELAY`].
+    /// Whether one of the answers belongs to a request id, and so triggers a record after
+    /// [`ANSWER_DELAY`].
     has_id: bool,
     marks: BTreeMap<PartitionId, Mark>,
     /// The number of all changes so far.
     count: u64,
     /// The bytes of snapshots that the compaction has written since the last batch.
     copied: usize,
-    /// Whether the compaction that has ended since the last batch is complete.
+    /// If a compaction has ended since the last batch: whether it was completed.
     compacted: Option<Result<bool, StoreError>>,
 }
 
@@ -97,7 +99,8 @@ impl File {
         {
             tracing::error!(path = %wal.path().display(), "the WAL has lost records that were \
                 durable");
-            // The next label derives from this one. It takes the replicas out of the ISR, even after a further restart.
+            // The next label derives from this changed one. That takes the replicas out of the ISR,
+            // even after a further restart.
             *text = label.after_lost_writes().to_string();
         }
         let owner = Mutex::new(index.owner.clone());
@@ -137,8 +140,8 @@ impl ProgramStore for LabelStore {
 }
 
 impl Disk {
-    /// Opens the WAL in `directory`, and returns the replicas in it. A corrupted file is renamed: the node then catches
-    /// up from other replicas.
+    /// Opens the WAL in `directory`, and returns the replicas in it. A corrupted file is renamed:
+    /// the node then catches up from other replicas.
     pub(crate) fn open(
         directory: &Arc<dyn Directory>,
         execution: Execution,
@@ -157,7 +160,7 @@ impl Disk {
             opened => opened,
         };
         let (file, replicas) = opened?;
-        // The replay may flush at once.
+        // Release the ballast, because the replay may flush the stores at once.
         let ballast = BufferBallast::open(directory);
         let released = ballast.release();
         released.map_err(|source| StorageError::of_file(&directory.path(), source))?;
@@ -182,8 +185,8 @@ impl Disk {
         Ok((disk, replicas))
     }
 
-    /// Returns whether the directory has a corrupted WAL, which this start or an earlier one has set aside.
-    /// Returns `None` if the disk does not tell.
+    /// Returns whether the directory has a corrupted WAL, which this start or an earlier one has
+    /// set aside. Returns `None` if the disk does not tell.
     pub(crate) async fn has_damaged_wal(&self) -> Option<bool> {
         let directory = Arc::clone(&self.directory);
         let exists = move || Some(directory.open(DAMAGED_FILE).ok()?.is_some());
@@ -200,13 +203,14 @@ impl Disk {
     }
 
     pub(super) fn begin_compaction(&self) -> Result<(), StoreError> {
-        // Stays locked, so that the compacted file misses no change of the owner.
+        // The owner stays locked, so that the compacted file misses no change of the owner.
         let owner = self.file.owner();
         let record = encode(&[Change::Owner(owner.clone())])?;
         Ok(self.wal().begin_compaction(&record)?)
     }
 
-    /// Tells the writer, which alone measures the space, that the compaction has written or given up `bytes`.
+    /// Tells the writer, which alone measures the space, that the compaction has written or given
+    /// up `bytes`.
     pub(super) fn record_copied(&self, bytes: usize) {
         self.batch().copied += bytes;
     }
@@ -230,7 +234,8 @@ impl Disk {
         self.changed.notify_one();
     }
 
-    /// Deletes the ballast of the WAL if space is scarce. The writer reports any error at its next measurement.
+    /// Deletes the ballast of the WAL if space is scarce. The writer reports any error at its next
+    /// measurement.
     pub(crate) fn check_wal_ballast(&self) {
         drop(self.wal().available_space());
     }
@@ -270,8 +275,8 @@ impl Disk {
         &self.directory
     }
 
-    /// Adds `change` and the unpersisted entries of `replica` to the next record: a crash keeps both or neither. Call
-    /// it while the replica is locked, so that its changes stay in order.
+    /// Adds `change` and the unpersisted entries of `replica` to the next record: a crash keeps
+    /// both or neither. Call it while the replica is locked, so that its changes stay in order.
     pub(crate) fn submit(
         &self,
         partition: PartitionId,
@@ -283,8 +288,8 @@ impl Disk {
         }
     }
 
-    /// As [`Self::submit`], but the record waits for [`Self::flushed`], another change or the next tick. Returns whether
-    /// there was a change.
+    /// As [`Self::submit`], but the record is not written until a call of [`Self::flushed`],
+    /// another change or the next tick. Returns whether there was a change.
     pub(crate) fn stage(
         &self,
         partition: PartitionId,
@@ -309,8 +314,8 @@ impl Disk {
         true
     }
 
-    /// Adds the answer of `due` to the next record. Only one for a request id causes a record: for a feed, other
-    /// replicas can step in.
+    /// Adds the answer of `due` to the next record. Only an answer for a request id triggers a
+    /// record: for a change feed, other replicas can supply the answer.
     pub(crate) fn submit_answer(&self, partition: PartitionId, due: &Due) {
         let Some(answer) = due.encoded.clone() else {
             return;
@@ -324,7 +329,7 @@ impl Disk {
         }
     }
 
-    /// Causes a record for the answers that wait for one.
+    /// Triggers a record for the answers that are waiting for one.
     pub(crate) fn flush_answers(&self) {
         let batch = &mut *self.batch();
         if !batch.answers.is_empty() {
@@ -362,7 +367,8 @@ impl Disk {
             let _ = tokio::time::timeout(ANSWER_DELAY, self.changed.notified()).await;
         }
         let mut batch = self.batch();
-        // So that `flushed` waits for answers that are on their way.
+        // Count the answers as a change, so that `flushed` waits for answers that are being
+        // written.
         batch.count += u64::from(!batch.answers.is_empty());
         let count = batch.count;
         let rest = Batch {
@@ -413,7 +419,8 @@ impl Disk {
         self.file.wal.close();
     }
 
-    /// The writer loop: tells `on_durable` how far each fsync has taken a log. Returns when the disk has failed.
+    /// The writer loop. After each fsync, it tells `on_durable` up to which mark each log is
+    /// durable. Returns when the disk has failed.
     pub(crate) async fn write_changes(
         self: &Arc<Self>,
         host: Arc<Host>,
@@ -466,7 +473,7 @@ impl Disk {
         } = self.take().await;
         let compacted = compacted.transpose()?;
         changes.extend(answers);
-        // A record without changes measures an idle disk.
+        // A record without changes is written to measure the fsync time of an idle disk.
         if !changes.is_empty() || (host.handle().needs_fsync() && !self.space().is_full()) {
             let mut begun = host.now();
             let mut has_waited = false;
@@ -481,7 +488,7 @@ impl Disk {
                 has_waited = true;
             }
             if has_waited {
-                // The wait may have taken the wake-up for the next batch.
+                // The wait may have consumed the notification for the next batch.
                 self.changed.notify_one();
             }
             host.metrics.record_fsync(begun, host.now());

@@ -1,8 +1,8 @@
-//! Followers check their primary: each replica hashes the result of every operation, the primary sends its hashes with the
-//! commit index, and a follower notes where its own differ.
+//! Followers check their primary: each replica hashes the result of every operation, the primary
+//! sends its hashes with the commit index, and a follower notes where its own hashes differ.
 //!
-//! Such a [`Mismatch`] is only a suspicion, because the answers of equal replicas may differ. `backup::verdict` compares the
-//! states.
+//! Such a [`Mismatch`] is only a suspicion, because the answers of equal replicas may differ.
+//! `backup::verdict` compares the states.
 
 use std::collections::VecDeque;
 
@@ -12,20 +12,23 @@ use serde::{Deserialize, Serialize};
 use super::state::ReplicaState;
 use crate::position::Position;
 
-/// How many hashes a replica keeps after they have served. As the next primary, it sends them again.
+/// How many hashes a replica keeps after they have been used. If it becomes the next primary, it
+/// sends them again.
 const TAIL: usize = 16;
 
-/// How many hashes wait for a peer that lags. Further entries stay unchecked.
+/// The maximum number of hashes that are kept for a peer that lags. Further entries stay unchecked.
 const BACKLOG_MAX: usize = 8_192;
 
-/// The state of an operation, and its variant if that state's operations are an enum. Both are indexes on this node.
+/// The kind of an operation: the state to which it belongs, and its variant if that state's
+/// operations are an enum. Both are indexes on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OpKind {
     pub(crate) state: u16,
     pub(crate) variant: Option<u16>,
 }
 
-/// The bits of the hash of an answer that cover the sizes of its structs. The others cover its values.
+/// The bits of an answer's hash that cover the sizes of its structs. The other bits cover its
+/// values.
 pub(crate) const SHAPE_BITS: u32 = 0xff00_0000;
 
 /// The sequence number of an entry, the hash of its answer, and a hash of its
@@ -41,11 +44,12 @@ pub(crate) struct Checked {
     pub(crate) hashes: Hashes,
 }
 
-/// What has differed.
+/// The kind of difference that raised a suspicion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Trigger {
     Answer(OpKind),
-    /// The answer has other fields, as it may during the rollout of a right program.
+    /// The answer has different fields, which can also happen during the rollout of a correct
+    /// application.
     Shape(OpKind),
     Effect(OpKind),
     Scrub,
@@ -57,16 +61,19 @@ pub(crate) struct Mismatch {
     pub(crate) trigger: Trigger,
     pub(crate) first: Position,
     last: Position,
-    /// Whether the entry at `first` is the likely cause, and does not only reveal an earlier difference.
+    /// Whether the entry at `first` is the likely cause, and does not only reveal an earlier
+    /// difference.
     pub(crate) is_cause: bool,
 }
 
 /// When a follower was last known to equal its primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Equal {
-    /// Not since the start of its process, the last change of the primary, or the last mismatch.
+    /// The follower has not been known to be equal since the start of its process, the last change
+    /// of the primary, or the last mismatch.
     Unknown,
-    /// Before operations of which only the answers were compared.
+    /// The follower was equal earlier. For the operations since then, only the answers were
+    /// compared.
     Earlier,
     #[default]
     Now,
@@ -75,7 +82,8 @@ enum Equal {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Checks {
     own: VecDeque<Checked>,
-    /// The last entry in `own`, which is looked up far more often than those are.
+    /// The sequence number of the last entry in `own`. It is cached here because it is read far
+    /// more often than the entries are.
     last: u64,
     /// The primary's hashes of the entries that this replica has not applied yet.
     pending: VecDeque<Hashes>,
@@ -100,7 +108,8 @@ impl Checks {
         self.equal = Equal::Unknown;
     }
 
-    /// Forgets all about the data that a snapshot replaces. If the log continues, so do the hashes of its primary.
+    /// Forgets everything about the data that a snapshot replaces. If the replica keeps its log, it
+    /// also keeps the pending hashes from its primary.
     pub(super) fn restart(&mut self, keeps_log: bool) {
         let pending = std::mem::take(&mut self.pending);
         *self = Self {
@@ -117,7 +126,8 @@ impl Checks {
 
     /// Returns the hashes of the entries after `after`, up to `until`.
     pub(super) fn between(&self, after: u64, until: u64) -> Vec<Hashes> {
-        // Only the newest are in the processor's cache. There is at most one for each entry.
+        // Look only at the newest hashes, which are in the processor's cache. There is at most one
+        // hash for each entry.
         let most = usize::try_from(self.last.saturating_sub(after)).unwrap_or(usize::MAX);
         let newest = self.own.range(self.own.len().saturating_sub(most)..);
         let later = newest
@@ -126,7 +136,8 @@ impl Checks {
         later.take_while(|hashes| hashes.0 <= until).collect()
     }
 
-    /// Drops the hashes up to the entry that is `needless`, except for a tail. It waits until there are many to drop.
+    /// Drops the hashes up to the entry that `needless` returns, except for a tail. Does nothing
+    /// until there are many hashes to drop.
     fn trim(&mut self, needless: impl FnOnce() -> u64) {
         if self.own.len() < 2 * TAIL {
             return;
@@ -138,7 +149,7 @@ impl Checks {
         }
     }
 
-    /// Takes the `hashes` of the primary of `epoch`.
+    /// Handles the `hashes` from the primary of `epoch`.
     pub(super) fn receive(&mut self, epoch: Epoch, hashes: Vec<Hashes>) {
         if epoch != self.compared.0 {
             self.compared = (epoch, 0);
@@ -147,7 +158,8 @@ impl Checks {
                 self.doubt();
             }
         }
-        // The usual case. The buffer of the request is in the processor's cache, unlike one that this replica has kept.
+        // The usual case. Reuse the buffer of the request: it is in the processor's cache, unlike a
+        // buffer that this replica has kept.
         if self.pending.is_empty() && hashes.first().is_some_and(|first| first.0 > self.last) {
             self.pending = hashes.into();
             self.pending.truncate(BACKLOG_MAX);
@@ -280,7 +292,8 @@ mod tests {
         variant: Some(1),
     };
 
-    /// Returns the mismatch of a follower with the hashes `own`, which is the same whichever side comes first.
+    /// Returns the mismatch of a follower with the hashes `own`. It is the same whether the
+    /// follower's or the primary's hashes arrive first.
     fn mismatch(own: &[(u32, u32)], theirs: &[(u32, u32)]) -> Option<(Trigger, u64, bool)> {
         let numbered = |hashes: &[(u32, u32)]| {
             Vec::from_iter(

@@ -1,7 +1,9 @@
-//! [`Condition`]: what a replica may do. It follows from the replica's [`Flaw`]s by one table, [`Flaw::rules`].
+//! [`Condition`]: what a replica may do. It follows from the replica's [`Flaw`]s by one table,
+//! [`Flaw::rules`].
 //!
-//! A replica can have several flaws, and may do only what all of them allow. Each flaw is stored by the part that finds
-//! it, so a condition is derived and never stored: see `partitions::local`. `model` runs the table on random schedules.
+//! A replica can have several flaws, and may do only what all of them allow. Each flaw is stored by
+//! the part that finds it, so a condition is derived and never stored: see `partitions::local`.
+//! `model` runs the table on random schedules.
 
 use clusterkit_core::planted;
 
@@ -12,17 +14,21 @@ use super::state::ReplicaState;
 pub(crate) enum Flaw {
     /// Its process did not shut down cleanly, so the WAL may have lost its end: see `unclean`.
     Unclean,
-    /// The store lacks data up to the applied position: a snapshot is being installed, or the store has failed a call.
+    /// The store lacks data up to the applied position: a snapshot is being installed, or the store
+    /// has failed a call.
     Restoring,
-    /// The store has found damage. It fails every call that would use the damaged records, and serves the others.
+    /// The store has found damage. It fails every call that would use the damaged records, and
+    /// serves the others.
     Damaged,
-    /// The log of the primary cannot continue it, as after a restore that it has missed.
+    /// The replica cannot catch up from the primary's log, for example after a restore that it has
+    /// missed.
     Stranded,
     /// This build cannot read the next entry.
     Halted,
     /// This build cannot read all of the snapshot.
     Unreadable,
-    /// It has a part of the changes of an operation that has failed, and is being rebuilt from the WAL.
+    /// It has a part of the changes of an operation that has failed, and is being rebuilt from the
+    /// WAL.
     Torn,
     /// A result differs from the primary's, and the states are not compared yet.
     Suspect,
@@ -32,9 +38,11 @@ pub(crate) enum Flaw {
     Panicked,
     /// `apply` has panicked only here, or in an earlier process.
     Tainted,
-    /// It has applied operations of another build, and may store other bytes than its peers for the same data.
+    /// It has applied operations of another build, and may store other bytes than its peers for the
+    /// same data.
     Drifted,
-    /// It has drifted, does differ, and is about to take the snapshot of a peer.
+    /// The replica has drifted, is known to differ from its peers, and is about to install the
+    /// snapshot of a peer.
     Aligning,
     /// It is a follower that stays at one position, for a comparison or an alignment.
     Held,
@@ -84,7 +92,8 @@ pub(crate) struct Rules {
 }
 
 impl Flaw {
-    /// A condition asks in this order. Another thread may turn `Panicked` into `Tainted` meanwhile, so that one is later.
+    /// All flaws, in the order in which a condition checks them. Another thread may turn `Panicked`
+    /// into `Tainted` during the check, so `Tainted` comes later.
     pub(crate) const ALL: [Self; 14] = [
         Self::Unclean,
         Self::Restoring,
@@ -125,8 +134,8 @@ impl Flaw {
     }
 }
 
-/// The condition of one replica. The function says whether the replica has a flaw. It is asked only about the flaws that
-/// matter for a decision, because some take a lock that all partitions share.
+/// The condition of one replica. The function says whether the replica has a flaw. It is asked only
+/// about the flaws that matter for a decision, because some take a lock that all partitions share.
 pub(crate) struct Condition<F>(pub(crate) F);
 
 impl<F: Fn(Flaw) -> bool> Condition<F> {
@@ -166,7 +175,8 @@ impl<F: Fn(Flaw) -> bool> Condition<F> {
         self.allows(|rules| rules.applies)
     }
 
-    /// Returns whether the data is of no further use, so that no log can continue it.
+    /// Returns whether the data is of no further use, so that the replica cannot catch up from any
+    /// log.
     pub(crate) fn needs_snapshot(&self) -> bool {
         !self.allows(|rules| rules.end != End::Snapshot)
     }
@@ -176,7 +186,8 @@ impl<F: Fn(Flaw) -> bool> Condition<F> {
         !self.has(Flaw::Restoring)
     }
 
-    /// Returns whether damage has kept the store from reaching that position. The log is intact then.
+    /// Returns whether damage has kept the store from reaching the applied position. The log is
+    /// intact in that case.
     pub(crate) fn has_stopped_at_damage(&self) -> bool {
         !self.is_complete() && self.has(Flaw::Damaged)
     }

@@ -1,5 +1,5 @@
-//! Accepting entries from another replica: as a follower from the primary, or during reconciliation (rule 7) from the
-//! member with the newest log. `progress` is the primary's side.
+//! Accepting entries from another replica: as a follower from the primary, or during reconciliation
+//! (rule 7) from the member with the newest log. `progress` is the primary's side.
 
 use clusterkit::id::{Epoch, StageId};
 use clusterkit_core::planted;
@@ -10,7 +10,8 @@ use super::state::ReplicaState;
 use crate::position::Position;
 
 impl ReplicaState {
-    /// Handles entries from a primary, like Raft's `AppendEntries`. Send the reply only once they are durable.
+    /// Handles entries from a primary, like Raft's `AppendEntries`. Send the reply only once they
+    /// are durable.
     pub(crate) fn handle_append(&mut self, append: Append) -> Reply {
         let is_fenced = append.epoch < self.max_epoch;
         planted!(ObeyLowerEpoch => let is_fenced = false);
@@ -59,8 +60,9 @@ impl ReplicaState {
         }
     }
 
-    /// Appends the `entries` that follow `previous` in another log, and truncates this log only at a conflict. Returns
-    /// the sequence number of the last one, or `None` if an applied entry conflicts.
+    /// Appends the `entries` that follow `previous` in another log, and truncates this log only at
+    /// a conflict. Returns the sequence number of the last of these entries, or `None` if an
+    /// applied entry conflicts.
     pub(crate) fn merge_entries(&mut self, previous: Position, entries: Vec<Entry>) -> Option<u64> {
         let mut seq = previous.seq;
         for entry in entries {
@@ -92,13 +94,14 @@ impl ReplicaState {
         self.admitted == Some((stage, epoch))
     }
 
-    /// Returns whether this replica has been named primary, but must first reconcile its log with the other members.
+    /// Returns whether this replica has been named primary, but must first reconcile its log with
+    /// the other members.
     pub(crate) const fn needs_reconciliation(&self) -> bool {
         self.may_be_stale && self.assignment.is_primary && self.suspensions == 0
     }
 
-    /// Handles the request of a reconciling primary of `epoch`, which fences earlier primaries. Returns the last
-    /// position in this log, or `None` if that primary is fenced itself.
+    /// Handles the request of a reconciling primary of `epoch`, which fences earlier primaries.
+    /// Returns the last position in this log, or `None` if that primary is fenced itself.
     pub(crate) fn handle_compare(&mut self, epoch: Epoch) -> Option<Position> {
         if epoch < self.max_epoch {
             return None;
@@ -109,7 +112,8 @@ impl ReplicaState {
         Some(self.log.last())
     }
 
-    /// Records that this replica has everything that the other members have, so that it can act as primary.
+    /// Records that this replica has everything that the other members have, so that it can act as
+    /// primary.
     pub(crate) fn finish_reconciliation(&mut self) {
         self.may_be_stale = false;
         self.is_unclean = false;

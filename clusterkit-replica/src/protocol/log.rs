@@ -11,16 +11,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::position::Position;
 
-/// The size of the tail that is retained so that a replica can catch up without a snapshot, in bytes.
+/// The size of the tail that is retained so that a replica can catch up without a snapshot, in
+/// bytes.
 const TAIL_BYTES: usize = 64 * 1024;
 
 /// The limit of one tail while a member is away that may return with its data, in bytes.
 const LONG_TAIL_BYTES: usize = 16 << 20;
 
-/// A long tail is no larger than the snapshot that it saves, or than this. The size of a partition is known only late.
+/// A long tail is no larger than the snapshot that it makes unnecessary, but may always reach this
+/// size, because the size of a partition is known only late.
 const SMALL_SNAPSHOT_BYTES: usize = 1 << 20;
 
-/// Small operations share allocations of this size, once their log is so long that the unused rest of one does not matter.
+/// Small operations share allocations of this size, once their log is so long that the unused rest
+/// of an allocation does not matter.
 const CHUNK_BYTES: usize = 4 << 10;
 
 /// For how many trimmed epochs a log remembers where they ended.
@@ -57,12 +60,13 @@ impl Entry {
 pub(crate) struct LogLimits {
     tail: usize,
     long_tail: usize,
-    /// For followers that catch up.
+    /// The limit on what is retained for followers that catch up.
     pub(super) retained: usize,
 }
 
 impl LogLimits {
-    /// Returns the limits for one of so many `replicas` on a node, whose snapshot has about `snapshot_bytes`.
+    /// Returns the limits for one replica whose snapshot has about `snapshot_bytes`. `replicas` is
+    /// the number of replicas on the node.
     pub(crate) fn new(memory: MemoryBudget, replicas: usize, snapshot_bytes: usize) -> Self {
         planted!(TailsIgnoreBudget => let memory = MemoryBudget::default());
         let share = |pool| memory.share(pool) / replicas.max(1);
@@ -85,9 +89,10 @@ impl Default for LogLimits {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Log {
     base: Position,
-    /// The last positions of the epochs before that of `base`, as far as they are known.
+    /// The last positions of the epochs before the epoch of `base`, as far as they are known.
     epoch_ends: VecDeque<Position>,
-    /// The last operation that is known to be at `base` or before it. `base` itself may be a no-op entry.
+    /// The last operation that is known to be at `base` or before it. `base` itself may be a no-op
+    /// entry.
     pub(crate) trimmed_write: Option<Position>,
     entries: VecDeque<Entry>,
     bytes: usize,
@@ -95,7 +100,7 @@ pub(crate) struct Log {
     chunk: BytesMut,
     /// The last entry that [`Self::take_unpersisted`] has returned.
     submitted: u64,
-    /// The lower bound for the timestamp of the next entry, while there is none.
+    /// The lower bound for the timestamp of the next entry, while the log has no entries.
     time: UnixMillis,
     /// [`Self::trim`] drops no entry after this one.
     pub(super) retained_after: Option<u64>,
@@ -177,7 +182,8 @@ impl Log {
 
     pub(crate) fn push(&mut self, mut entry: Entry) {
         debug_assert_eq!(self.entries.is_empty(), self.bytes == 0);
-        // An entry has left the caches of the processor when it is trimmed. Freeing each by itself costs more than this copy.
+        // By the time that an entry is trimmed, it has left the processor's caches. Freeing each
+        // operation separately then costs more than this copy into a shared allocation.
         if let Some(op) = &mut entry.2
             && op.len() <= CHUNK_BYTES / 4
             && self.bytes >= 8 * CHUNK_BYTES
@@ -196,7 +202,8 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Puts back those of `entries`, which follow `position`, that [`Self::trim`] has dropped.
+    /// Puts entries that [`Self::trim`] has dropped back at the start of the log. They are taken
+    /// from `entries`, which follow `position`.
     pub(super) fn extend_back_to(&mut self, position: Position, entries: Vec<Entry>) {
         let Some(last) = self.base.seq.checked_sub(position.seq + 1) else {
             return;
@@ -281,7 +288,8 @@ impl Log {
         self.position((self.base.seq + 1..=seq).rfind(is_write)?)
     }
 
-    /// Returns whether the entry at `position` is part of the history of this log, or `None` if that is no longer known.
+    /// Returns whether the entry at `position` is part of the history of this log, or `None` if
+    /// that is no longer known.
     pub(crate) fn has_passed(&self, position: Position) -> Option<bool> {
         let retained = (self.base.seq..=self.last().seq).filter_map(|seq| self.position(seq));
         let mut known = self.epoch_ends.iter().copied().chain(retained);
@@ -291,7 +299,8 @@ impl Log {
         }
     }
 
-    /// Returns the last position at which this log may match another one that contains `other`.
+    /// Returns the last position at which this log may match another log that contains the position
+    /// `other`.
     pub(crate) fn last_possible_match(&self, other: Position) -> Option<Position> {
         let mut seq = other.seq.min(self.last().seq);
         loop {

@@ -1,4 +1,5 @@
-//! What a primary and its replicas send each other about one partition. `crate::net::envelope` wraps it.
+//! What a primary and its replicas send each other about one partition. `crate::net::envelope`
+//! wraps it.
 
 use clusterkit::id::{Epoch, PartitionId, StageId};
 use serde::{Deserialize, Serialize};
@@ -20,10 +21,11 @@ pub(crate) struct Append {
     pub(super) commit: u64,
     /// The stage under which the primary has admitted the follower to the ISR.
     pub(super) admitted: Option<StageId>,
-    /// Sent until the follower has stored it.
+    /// The primary's quorum announcement, which is sent until the follower has stored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) quorum: Option<Quorum>,
-    /// The primary's results of committed entries, up to the last one of this request at most.
+    /// The primary's result hashes for committed entries, at most up to the last entry of this
+    /// request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) hashes: Vec<Hashes>,
     /// The last entry for which the follower has been sent hashes. Only the primary uses it.
@@ -32,7 +34,8 @@ pub(crate) struct Append {
     /// The stage under which the follower catches up. Only the primary uses it.
     #[serde(skip)]
     pub(super) follows: Option<StageId>,
-    /// Whether an earlier request was in flight, which this one may overtake. Only the primary uses it.
+    /// Whether an earlier request was in flight, which this request may overtake. Only the primary
+    /// uses this field.
     #[serde(skip)]
     pub(super) is_pipelined: bool,
 }
@@ -77,11 +80,13 @@ pub(crate) enum Reply {
     Keeps(u64),
     /// Log mismatch, with a hint: the logs may match up to this position.
     Differs(Position),
-    /// The follower needs a snapshot: it has applied entries that the primary lacks, or the logs share no position.
+    /// The follower needs a snapshot: it has applied entries that the primary lacks, or the logs
+    /// share no position.
     Useless,
     /// The primary is fenced: the follower has seen a later epoch.
     Refused,
-    /// Retry later: the follower does not know its assignment yet, is installing a snapshot, or has no disk space.
+    /// Retry later: the follower does not know its assignment yet, is installing a snapshot, or has
+    /// no disk space.
     Later,
 }
 

@@ -1,5 +1,5 @@
-//! What a replica knows about its partition besides the log: from the control plane ([`Assignment`]), from its primary
-//! ([`Quorum`]), and from its last run ([`Checkpoint`]).
+//! What a replica knows about its partition besides the log: from the control plane
+//! ([`Assignment`]), from its primary ([`Quorum`]), and from its last run ([`Checkpoint`]).
 
 use std::collections::BTreeMap;
 
@@ -18,11 +18,12 @@ pub(crate) struct Assignment {
     pub(crate) is_primary: bool,
     /// Whether this node is a member, or is joining.
     pub(crate) is_assigned: bool,
-    /// The other replicas that may be promoted: the ISR, and joining nodes that have reported that they are in sync.
+    /// The other replicas that may be promoted: the ISR, and joining nodes that have reported that
+    /// they are in sync.
     pub(super) promotable: Vec<RaftId>,
     /// The joining nodes and the members that catch up, each with its stage.
     pub(super) catching_up: BTreeMap<RaftId, StageId>,
-    /// Whether this node is one of them.
+    /// Whether this node is in `catching_up`.
     pub(super) is_catching_up: bool,
     /// The number of members, in sync or not.
     pub(crate) members: usize,
@@ -30,15 +31,17 @@ pub(crate) struct Assignment {
     pub(super) in_sync: usize,
     /// Whether the ISR is too small to commit an operation.
     pub(crate) is_below_minimum: bool,
-    /// Whether a majority is enough for the writes that choose no level.
+    /// Whether a majority is enough for the writes that choose no acknowledgement level.
     pub(crate) acks_quorum: bool,
-    /// Whether there are more members than the replication factor asks for, or than nodes that take data.
+    /// Whether the partition has more members than the replication factor, or more members than
+    /// there are nodes that take data.
     pub(crate) is_shrinking: bool,
     /// The node that the cluster has found slow.
     pub(crate) slow: Option<RaftId>,
-    /// Whether that is this node.
+    /// Whether this node is the slow node.
     pub(crate) is_slow: bool,
-    /// The slow node, while this partition can spare it: it follows, but is not admitted to the ISR.
+    /// The slow node, while this partition can spare it: it follows, but is not admitted to the
+    /// ISR.
     pub(crate) bypassed: Option<RaftId>,
     /// Whether this node is a member whose disk was neither lost nor restored from a backup.
     pub(super) is_trusted: bool,
@@ -79,7 +82,8 @@ impl Assignment {
     }
 }
 
-/// What a primary announces before it acknowledges quorum writes: see `quorum`. Later values compare greater.
+/// What a primary announces before it acknowledges quorum writes: see `quorum`. Later values
+/// compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Quorum {
     pub(super) epoch: Epoch,

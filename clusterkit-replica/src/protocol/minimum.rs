@@ -1,14 +1,17 @@
 //! The rules for a partition whose in-sync replica set (ISR) is below `min_in_sync`.
 //!
-//! 1. The commit index passes no operation that one lost disk could undo. So the members that have left the ISR keep
-//!    every committed operation, and the cluster can promote them. It does pass the operations of
-//!    [`Ack::Primary`](crate::Ack::Primary), which may be lost, and those that a quorum has.
-//! 2. A new primary cannot tell whether the operations after its commit index were acknowledged. If there are any, it
-//!    serves no reads until the ISR has grown.
-//! 3. So that a restart does not end in that case, every replica keeps a [`Checkpoint`] in its WAL. A checkpoint of the
-//!    primary also says that the rest of its log was never acknowledged.
-//! 4. When the ISR has grown, the primary appends a no-op entry and commits nothing before that one is durable. This
-//!    invalidates its checkpoint.
+//! 1. The commit index never advances past an operation that the loss of one disk could undo. So
+//!    the members that have left the ISR keep every committed operation, and the cluster can
+//!    promote them. The commit index does advance past operations with
+//!    [`Ack::Primary`](crate::Ack::Primary), which may be lost, and past operations that a quorum
+//!    has.
+//! 2. A new primary cannot tell whether the operations after its commit index were acknowledged. If
+//!    there are any, it serves no reads until the ISR has grown.
+//! 3. So that a restart does not lead to the situation of rule 2, every replica keeps a
+//!    [`Checkpoint`] in its WAL. A checkpoint of the primary also says that the rest of its log was
+//!    never acknowledged.
+//! 4. When the ISR has grown, the primary appends a no-op entry, and commits nothing until that
+//!    entry is durable. This invalidates its checkpoint.
 
 use clusterkit_core::planted;
 
@@ -21,7 +24,8 @@ impl ReplicaState {
         self.assignment.is_below_minimum
     }
 
-    /// Marks the last entry as a write with `Ack::Primary`, which may be committed below the minimum.
+    /// Marks the last entry as a write with `Ack::Primary`, which may be committed below the
+    /// minimum.
     pub(crate) fn mark_primary_write(&mut self) {
         if let Some(primary) = &mut self.primary {
             primary.may_be_lost.insert(self.log.last().seq);
@@ -29,13 +33,15 @@ impl ReplicaState {
         self.advance_commit();
     }
 
-    /// Returns whether an operation waits for the ISR to grow. So would every later one.
+    /// Returns whether an operation is waiting for the ISR to grow. Every later operation would
+    /// have to wait too.
     pub(crate) fn is_held_back(&self) -> bool {
         let last = self.log.last().seq;
         self.committable(last) < last
     }
 
-    /// Returns how far the commit index may advance if all required replicas have the log up to `replicated`.
+    /// Returns how far the commit index may advance if all required replicas have the log up to
+    /// `replicated`.
     pub(super) fn committable(&self, replicated: u64) -> u64 {
         planted!(CommitBelowMinimum => return replicated);
         let Some(primary) = self.primary.as_ref().filter(|_| self.is_below_minimum()) else {
@@ -52,7 +58,8 @@ impl ReplicaState {
         first.map_or(replicated, |seq| seq - 1)
     }
 
-    /// Returns the entry that a new primary with this log must have applied before it serves reads below the minimum.
+    /// Returns the entry that a new primary with this log must have applied before it serves reads
+    /// below the minimum.
     pub(super) fn acknowledged_until(&self) -> u64 {
         let last = self.log.last();
         match self
@@ -82,7 +89,9 @@ impl ReplicaState {
             .primary
             .iter()
             .any(|primary| !primary.may_be_lost.is_empty());
-        // Reads will see a committed entry that still waits for the store, and have seen a quorum write before its commit.
+        // A checkpoint holds entries back only while the applied position equals the commit index.
+        // Otherwise reads will still see a committed entry that waits for the store, or have
+        // already seen a quorum write before its commit.
         let is_settled = self.is_established() && self.applied.seq == self.commit;
         let holds_back = is_settled && self.is_held_back() && !is_acknowledged;
         let next = Checkpoint {

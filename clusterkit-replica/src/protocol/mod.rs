@@ -1,26 +1,29 @@
-//! The replication protocol of one partition, sans-IO. `partitions` and `replication` drive it. It owns the log and the
-//! positions of a replica, and touches no store, file, peer or clock.
+//! The replication protocol of one partition, sans-IO. `partitions` and `replication` drive it. It
+//! owns the log and the positions of a replica, and touches no store, file, peer or clock.
 //!
-//! This is primary-backup replication as in PacificA and Kafka. The control plane names the primary and the in-sync
-//! replica set (ISR) in an [`Assignment`]. The primary orders operations in its log and sends them to the other
-//! replicas, its *followers*. An entry is committed when every *required* replica has it: those in the ISR, and those
-//! that this primary has admitted to it. Every replica applies committed entries in log order.
+//! This is primary-backup replication as in PacificA and Kafka. The control plane names the primary
+//! and the in-sync replica set (ISR) in an [`Assignment`]. The primary orders operations in its log
+//! and sends them to the other replicas, its *followers*. An entry is committed when every
+//! *required* replica has it: the replicas in the ISR, and the replicas that this primary has
+//! admitted to the ISR. Every replica applies committed entries in log order.
 //!
-//! 1. **Epoch fencing.** A replica rejects a primary whose epoch is lower than one that it has seen, in a message or in
-//!    its assignment.
-//! 2. **Log matching.** A follower appends entries only after a position that is also in the primary's log. It
-//!    truncates conflicting entries, which were never committed.
-//! 3. **No-op entry.** A new primary appends an entry of its own epoch, and commits nothing before that one. So every
-//!    required replica has the new primary's log before anything is acknowledged.
-//! 4. **Joining the ISR.** A replica outside the ISR catches up under its [`StageId`](clusterkit::id::StageId). Once it has
-//!    every committed entry, the primary *admits* it: from then on it is required. Only then does it tell the control
-//!    plane that it is in sync. The replica on a slow node is not admitted while the partition can spare it.
+//! 1. **Epoch fencing.** A replica rejects a primary whose epoch is lower than one that it has
+//!    seen, in a message or in its assignment.
+//! 2. **Log matching.** A follower appends entries only after a position that is also in the
+//!    primary's log. It truncates conflicting entries, which were never committed.
+//! 3. **No-op entry.** A new primary appends an entry of its own epoch, and commits nothing until
+//!    it can commit that entry. So every required replica has the new primary's log before anything
+//!    is acknowledged.
+//! 4. **Joining the ISR.** A replica outside the ISR catches up under its
+//!    [`StageId`](clusterkit::id::StageId). Once it has every committed entry, the primary *admits*
+//!    it: from then on it is required. Only then does the replica tell the control plane that it is
+//!    in sync. The replica on a slow node is not admitted while the partition can spare it.
 //! 5. **Durability.** A replica with a WAL *has* an entry only after the fsync.
-//! 6. **Leaving the ISR.** A replica stays required until the control plane has marked it as behind, because it may be
-//!    promoted until then.
-//! 7. **Reconciliation.** A WAL may have been restored from a backup without any sign of it. A replica that starts from
-//!    one acts as primary only after it has followed a primary, or has adopted the log with the highest last position
-//!    among the members.
+//! 6. **Leaving the ISR.** A replica stays required until the control plane has marked it as
+//!    behind, because it may be promoted until then.
+//! 7. **Reconciliation.** A WAL may have been restored from a backup without any sign of it. A
+//!    replica that starts from a WAL therefore acts as primary only after it has followed a
+//!    primary, or has adopted the log with the highest last position among the members.
 //!
 //! | module | content |
 //! |---|---|

@@ -1,8 +1,9 @@
-//! Runs the protocol on random schedules: real replicas, a small control plane, and a network that delays and loses
-//! messages.
+//! Runs the protocol on random schedules: real replicas, a small control plane, and a network that
+//! delays and loses messages.
 //!
-//! Every replica must apply the same operations in the same order, whatever fails. A lost acknowledged operation shows
-//! as a different one in its place, or as a log that ends too early. After the last fault, all replicas must converge.
+//! Every replica must apply the same operations in the same order, whatever fails. A lost
+//! acknowledged operation shows as a different operation in its place, or as a log that ends too
+//! early. After the last fault, all replicas must converge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,11 +60,12 @@ struct Node {
     disk: Disk,
     unsaved: Vec<Change>,
     mark: Option<Mark>,
-    /// The value that was last submitted to the WAL.
+    /// The quorum announcement that was last submitted to the WAL.
     quorum: Option<Quorum>,
     /// Replies that wait for the fsync.
     replies: Vec<Message>,
-    /// The version of the record that the node has seen. `None`: the control plane does not know this process yet.
+    /// The version of the record that the node has seen. `None`: the control plane does not know
+    /// this process yet.
     seen: Option<usize>,
     /// A snapshot that is being installed: its position, its data, and the log after it.
     snapshot: Option<(Position, Vec<Entry>, Vec<Entry>)>,
@@ -73,7 +75,7 @@ struct Node {
     unresponsive_since: BTreeMap<RaftId, Instant>,
     /// The requests in flight by their numbers, each with its receiver.
     requests: BTreeMap<u64, (RaftId, Sent)>,
-    /// The flaws that follow from no other field.
+    /// The flaws that cannot be derived from another field.
     flaws: BTreeSet<Flaw>,
     /// Whether the store has half of an operation that the other replicas have applied.
     has_panicked_alone: bool,
@@ -110,7 +112,7 @@ struct World {
     messages: Vec<Message>,
     reports: Vec<Report>,
     now: Instant,
-    /// What was applied anywhere.
+    /// The entries that any replica has applied, in order.
     order: Vec<Entry>,
     next_op: u64,
     /// The size of an operation. Logs of large ones are trimmed soon.
@@ -203,9 +205,9 @@ impl World {
         self.rng.u32(0..100) < percent
     }
 
-    // A node. These methods mirror `partitions` and `replication`.
+    // The behaviour of a node. These methods mirror `partitions` and `replication`.
 
-    /// Shows a node the record in this version.
+    /// Shows a node the given version of the partition's record.
     fn show(&mut self, node: usize, version: usize) {
         let mut record = Assignment::of(&self.versions[version], id(node));
         record.is_below_minimum = record.in_sync < self.min_in_sync;
@@ -532,8 +534,9 @@ impl World {
         };
     }
 
-    /// Interrupts takeovers, which random faults rarely hit: replaces a primary before it has committed its no-op entry, or
-    /// crashes one that has just applied entries of its predecessors, after the first `known` ones.
+    /// Interrupts takeovers, which random faults rarely hit. It replaces a primary before that
+    /// primary has committed its no-op entry, or crashes a primary that has just applied entries of
+    /// its predecessors beyond the first `known` entries.
     fn interrupt_takeover(&mut self, known: usize) {
         let applied = self.order.get(known).map(Entry::epoch);
         for node in 0..NODES {
@@ -675,7 +678,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets the primary write for a while without faults. The last operations do not reach one of the nodes.
+    /// Lets the primary write for a while without faults. The last operations do not reach one of
+    /// the nodes.
     fn calm(&mut self) -> Verdict {
         let slow = self.rng.usize(0..NODES);
         let rounds = self.rng.usize(8..30);
@@ -769,7 +773,8 @@ fn run(world: &mut World) -> Verdict {
         if restores && step == STEPS / 3 {
             old = Some(world.nodes[victim].disk.clone());
         }
-        // Faults are so frequent that few primaries would otherwise get to acknowledge a quorum write early.
+        // Faults are so frequent that few primaries would otherwise get to acknowledge a quorum
+        // write early.
         if world.quorum_percent > 0 && step % CALM_EVERY == 0 {
             world.calm()?;
         }

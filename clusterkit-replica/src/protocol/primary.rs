@@ -1,4 +1,5 @@
-//! Becoming primary, appending operations, and the commit rule. `progress` sends the entries to the followers.
+//! Becoming primary, appending operations, and the commit rule. `progress` sends the entries to the
+//! followers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +14,8 @@ use super::state::{PrimaryState, Progress, ReplicaState};
 use crate::position::Position;
 
 impl ReplicaState {
-    /// The commit rule: an entry is committed once every required replica has it, and also has the no-op entry of this
-    /// primary.
+    /// The commit rule: an entry is committed once every required replica has it, and also has the
+    /// no-op entry of this primary.
     pub(super) fn advance_commit(&mut self) {
         let Some(primary) = &self.primary else { return };
         let replicated = self.replicated_seq(primary);
@@ -40,7 +41,8 @@ impl ReplicaState {
             .fold(self.durable_seq(), u64::min)
     }
 
-    /// Returns whether a commit must wait for the replica on `node`: it is in the ISR, or admitted to it.
+    /// Returns whether a commit must wait for the replica on `node`: it is in the ISR, or admitted
+    /// to it.
     fn is_required(&self, node: RaftId, progress: &Progress) -> bool {
         planted!(AckBeforeCopies => return false);
         planted!(AckBeforeReported if progress.reported_at.is_some() => return false);
@@ -64,7 +66,8 @@ impl ReplicaState {
         }
     }
 
-    /// Applies the current assignment from the control plane, which may promote or demote this replica.
+    /// Applies the current assignment from the control plane, which may promote or demote this
+    /// replica.
     pub(crate) fn set_assignment(&mut self, assignment: Assignment) {
         let epoch = assignment.epoch;
         let was_established = self.is_established();
@@ -74,7 +77,8 @@ impl ReplicaState {
             && !assignment.acks_quorum
             && let Some(primary) = &mut self.primary
         {
-            // The writes in flight now wait for their commit, and a successor needs no read quorum after that.
+            // The writes in flight now wait for their commit. Once they are committed, a successor
+            // needs no read quorum.
             primary.quorum_writes = None;
         }
         self.assignment = assignment;
@@ -118,7 +122,8 @@ impl ReplicaState {
             pins: BTreeMap::new(),
             quorum_writes: None,
         }));
-        // First, or a replica without a WAL would commit the entry alone.
+        // The followers are added before the no-op entry is appended. Otherwise a replica without a
+        // WAL would commit the entry alone.
         primary.update_followers(&self.assignment);
         self.append(None, self.log.time());
     }
@@ -133,7 +138,8 @@ impl ReplicaState {
             .is_some_and(|primary| primary.epoch == epoch)
     }
 
-    /// Returns whether this is a primary that has applied every write ever acknowledged, so that it may serve reads.
+    /// Returns whether this is a primary that has applied every write ever acknowledged, so that it
+    /// may serve reads.
     pub(crate) fn is_established(&self) -> bool {
         let Some(primary) = &self.primary else {
             return false;
@@ -146,7 +152,8 @@ impl ReplicaState {
         self.applied.seq >= needed
     }
 
-    /// Returns whether every required replica has the whole log of this primary. True on a follower.
+    /// Returns whether every required replica has the whole log of this primary. True on a
+    /// follower.
     pub(crate) fn is_fully_replicated(&self) -> bool {
         self.primary
             .as_ref()
@@ -155,8 +162,8 @@ impl ReplicaState {
 }
 
 impl PrimaryState {
-    /// Returns whether this primary appended the entry `seq` itself. As in Raft, entries of earlier epochs
-    /// are committed only with such an entry.
+    /// Returns whether this primary appended the entry `seq` itself. As in Raft, entries of earlier
+    /// epochs are committed only with such an entry.
     fn has_appended(&self, seq: u64) -> bool {
         planted!(CommitEarlierEpochByCount => return true);
         seq >= self.noop_seq
@@ -168,7 +175,8 @@ impl PrimaryState {
         }
     }
 
-    /// Tracks every promotable replica, and those that still catch up under their current stage.
+    /// Tracks every promotable replica, and the replicas that still catch up under their current
+    /// stage.
     fn update_followers(&mut self, assignment: &Assignment) {
         for &node in &assignment.promotable {
             let progress = self.followers.entry(node).or_insert_with(|| {

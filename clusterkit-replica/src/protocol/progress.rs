@@ -1,5 +1,5 @@
-//! The primary's side of replication: sends entries, tracks the [`Progress`] of each follower, retains the log for
-//! catch-up, and detects lag. `follower` is the other side.
+//! The primary's side of replication: sends entries, tracks the [`Progress`] of each follower,
+//! retains the log for catch-up, and detects lag. `follower` is the other side.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,18 +12,21 @@ use super::messages::{Append, NotFollowed, Reply, Sent};
 use super::state::{Progress, ReplicaState};
 use crate::position::Position;
 
-/// How long a required follower may accept no entries before the primary asks to remove it from the ISR.
+/// How long a required follower may accept no entries before the primary asks to remove it from the
+/// ISR.
 pub(super) const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The same if the follower or the primary is known to be slow. It has its role only because the partition needs it.
+/// The lag timeout if the follower or the primary is known to be slow. The slow node has its role
+/// only because the partition needs it.
 const SLOW_LAG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the log stays pinned for a node that fetches a snapshot, after each chunk.
 pub(super) const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ReplicaState {
-    /// Returns the next request for `node`, with about `max_bytes` of entries, or `None` if there is nothing to send now.
-    /// Each request must end with [`Self::handle_reply`] or [`Self::handle_no_reply`], in any order.
+    /// Returns the next request for `node`, with about `max_bytes` of entries, or `None` if there
+    /// is nothing to send now. Each request must end with [`Self::handle_reply`] or
+    /// [`Self::handle_no_reply`], in any order.
     pub(crate) fn next_append(
         &mut self,
         partition: PartitionId,
@@ -77,7 +80,8 @@ impl ReplicaState {
             .as_mut()
             .filter(|primary| primary.epoch == sent.epoch);
         if let Some(progress) = primary.and_then(|primary| primary.followers.get_mut(&node)) {
-            // The request may be older than this progress.
+            // The request may have been sent before this `Progress` was created, so the count
+            // saturates.
             progress.in_flight = progress.in_flight.saturating_sub(1);
             progress.sent_seq = progress.sent_seq.filter(|_| was_accepted);
             if !was_accepted {
@@ -106,7 +110,8 @@ impl ReplicaState {
         else {
             return true;
         };
-        // A late reply from an earlier stage says nothing about this one: the follower may have lost its log since.
+        // A late reply from an earlier stage says nothing about this one: the follower may have
+        // lost its log since.
         let progress = primary.followers.get_mut(&node);
         let Some(progress) = progress.filter(|progress| progress.stage == sent.stage) else {
             return true;
@@ -125,13 +130,15 @@ impl ReplicaState {
                     progress.match_seq = seq;
                     progress.rejecting_since = None;
                 }
-                // Under constant writes, a far or slow follower reaches the commit index only if that waits for it.
+                // Under constant writes, a distant or slow follower reaches the commit index only
+                // if the commit index waits for it.
                 progress.is_awaited |= progress.stage.is_some() && seq >= sent.commit;
                 self.admit_followers();
                 self.advance_commit();
                 self.trim(now);
             }
-            // The follower may only have lacked the entries of the earlier request.
+            // The rejection of a pipelined request is ignored: the follower may only have lacked
+            // the entries of the earlier request.
             Reply::Differs(_) | Reply::Useless if sent.is_pipelined => {}
             Reply::Differs(hint) => match self.log.last_possible_match(hint) {
                 Some(position) => progress.next_seq = position.seq + 1,
@@ -150,7 +157,8 @@ impl ReplicaState {
         let Some(primary) = &mut self.primary else {
             return;
         };
-        // The follower may be the one that this primary needs to commit its no-op entry.
+        // The threshold is the no-op entry even while that is not committed, because this primary
+        // may need this very follower to commit it.
         let caught_up_at = self.commit.max(self.applied.seq).max(primary.noop_seq);
         for (node, progress) in &mut primary.followers {
             let may_join = progress.stage.is_some() && self.assignment.bypassed != Some(*node);
@@ -169,7 +177,8 @@ impl ReplicaState {
         })
     }
 
-    /// Stops retaining entries for the bypassed follower. It asks to follow again, and may need a snapshot.
+    /// Stops retaining entries for the bypassed follower. It asks to follow again, and may need a
+    /// snapshot.
     pub(crate) fn drop_bypassed(&mut self) {
         if let Some(primary) = &mut self.primary {
             primary.followers.retain(|node, progress| {
@@ -179,7 +188,8 @@ impl ReplicaState {
         }
     }
 
-    /// Returns the followers that need a request at once: they lack entries, or do not know of their admission.
+    /// Returns the followers that need a request at once: they lack entries, or do not know of
+    /// their admission.
     pub(crate) fn followers_to_send(&self) -> impl Iterator<Item = RaftId> + '_ {
         self.followers_where(|progress| {
             progress
@@ -189,7 +199,8 @@ impl ReplicaState {
         })
     }
 
-    /// Returns the followers that lack the current commit index, hashes or [`Quorum`](super::metadata::Quorum).
+    /// Returns the followers that lack the current commit index, hashes or
+    /// [`Quorum`](super::metadata::Quorum).
     pub(crate) fn followers_to_notify(&self) -> impl Iterator<Item = RaftId> + '_ {
         self.followers_where(|progress| {
             progress.known_commit < self.commit
@@ -198,7 +209,8 @@ impl ReplicaState {
         })
     }
 
-    /// Returns the last entry whose hashes may be sent. Another primary could replace one that is not committed.
+    /// Returns the last entry whose hashes may be sent. Another primary could replace an entry that
+    /// is not committed.
     fn last_hashed(&self) -> u64 {
         self.checks.last().min(self.commit)
     }
@@ -221,7 +233,8 @@ impl ReplicaState {
         followers.map(move |(node, progress)| (*node, last.saturating_sub(progress.next_seq - 1)))
     }
 
-    /// Returns whether this replica needs no timer: it has no follower to notify or report, and no pin to expire.
+    /// Returns whether this replica needs no timer: it has no follower to notify or report, and no
+    /// pin to expire.
     pub(crate) fn is_idle(&self) -> bool {
         let last = self.log.last().seq;
         let mut behind = self
@@ -230,8 +243,9 @@ impl ReplicaState {
         behind.next().is_none() && self.primary.iter().all(|primary| primary.pins.is_empty())
     }
 
-    /// Returns the required followers that lack entries and have accepted none for [`LAG_TIMEOUT`], each with the epoch
-    /// of this primary. A follower that stays in the ISR is returned again after another timeout.
+    /// Returns the required followers that lack entries and have accepted none for [`LAG_TIMEOUT`],
+    /// each with the epoch of this primary. A follower that stays in the ISR is returned again
+    /// after another timeout.
     pub(crate) fn take_lagging(
         &mut self,
         unresponsive_since: &BTreeMap<RaftId, Instant>,
@@ -256,7 +270,8 @@ impl ReplicaState {
                 .copied()
                 .is_some_and(has_expired)
                 || progress.rejecting_since.is_some_and(has_expired);
-            // Only a new stage ends an admission from before the bypass.
+            // A follower that was admitted before its bypass began is reported too, because only a
+            // new stage ends that admission.
             let is_unwanted = progress.is_admitted && self.assignment.bypassed == Some(*node);
             if progress.is_required(*node, &self.assignment)
                 && progress.match_seq < last
@@ -272,8 +287,8 @@ impl ReplicaState {
         lagging
     }
 
-    /// Starts replicating to `node`, which catches up under `stage`, has applied up to `applied`, and whose log ends at
-    /// `last`. Returns the epoch of this primary.
+    /// Starts replicating to `node`, which catches up under `stage`, has applied up to `applied`,
+    /// and whose log ends at `last`. Returns the epoch of this primary.
     pub(crate) fn handle_follow(
         &mut self,
         node: RaftId,
@@ -296,7 +311,8 @@ impl ReplicaState {
             next_seq: shared.seq + 1,
             match_seq: shared.seq,
             stage: Some(stage),
-            // An admission is never withdrawn here: the follower may know of it, and report it at any time.
+            // An admission is never withdrawn here: the follower may know of it, and report it at
+            // any time.
             is_admitted: known
                 .is_some_and(|progress| progress.stage == Some(stage) && progress.is_admitted),
             ..Progress::default()
@@ -310,8 +326,9 @@ impl ReplicaState {
         Ok(primary.epoch)
     }
 
-    /// Retains the log after the applied position for `node`, which fetches a snapshot under `stage`. Returns that
-    /// position. A primary that `is_halted` applies nothing further.
+    /// Retains the log after the applied position for `node`, which fetches a snapshot under
+    /// `stage`. Returns that position. `is_halted` says that this primary applies no further
+    /// entries.
     pub(crate) fn pin_log(
         &mut self,
         node: RaftId,
@@ -323,9 +340,9 @@ impl ReplicaState {
         if self.assignment.catching_up.get(&node) != Some(&stage) {
             return Err(NotFollowed::UnknownStage);
         }
-        // A snapshot has only committed entries, and normally the no-op entry. But a primary that cannot commit may
-        // need this very replica to do so. The replica then also fetches the log up to its own end, and so loses
-        // nothing.
+        // A snapshot has only committed entries, and normally includes the no-op entry. But a
+        // primary that cannot commit may need this very replica in order to commit. The replica
+        // then also fetches the log up to its own last position, and so loses nothing.
         let cannot_commit = self.assignment.is_below_minimum
             || primary
                 .followers

@@ -1,15 +1,18 @@
-//! The rules for replacing the data of a partition by a snapshot from a backup. `crate::backup` drives them.
+//! The rules for replacing the data of a partition by a snapshot from a backup. `crate::backup`
+//! drives them.
 //!
-//! 1. The primary gives the snapshot a new position of its epoch, after its whole log. So log matching holds: no other
-//!    log has that position with other data, and a replica without the snapshot shares no position with one that has it.
-//! 2. The primary first *suspends* its role. That would forget admissions, so no replica may be catching up.
-//! 3. The primary installs the snapshot, and then the ISR does. Each replica is suspended meanwhile, so that none is
-//!    promoted with a snapshot that its store may still reject.
-//! 4. The primary resumes with a no-op entry, which commits the snapshot. A follower without it cannot accept that
-//!    entry: it leaves the ISR and catches up.
+//! 1. The primary gives the snapshot a new position of its epoch, after its whole log. So log
+//!    matching holds: no other log has that position with other data, and a replica without the
+//!    snapshot shares no position with one that has it.
+//! 2. The primary first *suspends* its role. A suspended primary forgets its admissions, so no
+//!    replica may be catching up at that time.
+//! 3. The primary installs the snapshot, and then the ISR does. Each replica is suspended
+//!    meanwhile, so that none is promoted with a snapshot that its store may still reject.
+//! 4. The primary resumes with a no-op entry, which commits the snapshot. A follower without the
+//!    snapshot cannot accept that entry: it leaves the ISR and catches up.
 //!
-//! After a failover in between, the new primary has either the snapshot or the earlier data. Both are allowed, as for
-//! any uncommitted entry, and rule 4 makes the other replicas follow.
+//! After a failover in between, the new primary has either the snapshot or the earlier data. Both
+//! are allowed, as for any uncommitted entry, and rule 4 makes the other replicas follow.
 
 use clusterkit::id::RaftId;
 
@@ -17,7 +20,8 @@ use super::state::ReplicaState;
 use crate::position::Position;
 
 impl ReplicaState {
-    /// Returns the position for a snapshot that had `seq` in its backup, if this primary can suspend its role now.
+    /// Returns the position for a snapshot that had `seq` in its backup, if this primary can
+    /// suspend its role now.
     pub(crate) fn replacement_position(&self, seq: u64) -> Option<Position> {
         let is_ready = self.is_established() && self.assignment.catching_up.is_empty();
         is_ready.then(|| Position {

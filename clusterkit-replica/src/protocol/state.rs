@@ -1,5 +1,5 @@
-//! [`ReplicaState`]: the protocol state of one replica, and what it does in either role. `primary`, `progress` and
-//! `follower` have the rest.
+//! [`ReplicaState`]: the protocol state of one replica, and what it does in either role. `primary`,
+//! `progress` and `follower` have the rest.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -30,12 +30,13 @@ pub(crate) struct ReplicaState {
     /// The stage and the epoch in which a primary has admitted this replica to the ISR.
     pub(super) admitted: Option<(StageId, Epoch)>,
     pub(super) quorum: Option<Quorum>,
-    /// Whether acknowledged operations may be missing: the replica started from a WAL, or its primary acknowledges
-    /// quorum writes.
+    /// Whether acknowledged operations may be missing: the replica started from a WAL, or its
+    /// primary acknowledges quorum writes.
     pub(super) may_be_stale: bool,
     /// Whether the WAL may have lost its end: see `unclean`.
     pub(super) is_unclean: bool,
-    /// The number of snapshots from a backup that keep this replica from acting as primary: see `replace`.
+    /// The number of snapshots from a backup that keep this replica from acting as primary: see
+    /// `replace`.
     pub(super) suspensions: u32,
     /// The last checkpoint in the WAL.
     pub(super) checkpoint: Option<Checkpoint>,
@@ -47,17 +48,21 @@ pub(crate) struct ReplicaState {
 #[derive(Clone, Debug)]
 pub(super) struct PrimaryState {
     pub(super) epoch: Epoch,
-    /// This primary's latest no-op entry: from its promotion, or from when the ISR grew back to `min_in_sync`.
+    /// This primary's latest no-op entry: from its promotion, or from when the ISR grew back to
+    /// `min_in_sync`.
     pub(super) noop_seq: u64,
     /// Once this entry is applied, so is everything that was acknowledged before this epoch.
     pub(super) inherited_seq: u64,
     /// The uncommitted entries that were written with `Ack::Primary`.
     pub(super) may_be_lost: BTreeSet<u64>,
-    /// Boxed, because the smallest map has room for eleven values.
+    /// The progress is boxed, because even the smallest `BTreeMap` allocates room for eleven
+    /// values.
     pub(super) followers: BTreeMap<RaftId, Box<Progress>>,
-    /// For each node that is fetching a snapshot: the entry after which it needs the log, and when that pin expires.
+    /// For each node that is fetching a snapshot: the entry after which it needs the log, and when
+    /// that pin expires.
     pub(super) pins: BTreeMap<RaftId, (u64, Instant)>,
-    /// The unapplied entries that were written with `Ack::Quorum`. `None`: this primary never had one.
+    /// The unapplied entries that were written with `Ack::Quorum`. `None` if this primary has never
+    /// had such a write.
     pub(super) quorum_writes: Option<VecDeque<u64>>,
 }
 
@@ -68,13 +73,15 @@ pub(super) struct Progress {
     pub(super) next_seq: u64,
     /// The number of requests in flight.
     pub(super) in_flight: u32,
-    /// The last entry in those requests. `None` if one of them has failed: the others must end before more is sent.
+    /// The last entry in the requests in flight. `None` if one of these requests has failed: the
+    /// others must end before more is sent.
     pub(super) sent_seq: Option<u64>,
     /// The follower's log matches the primary's up to this entry: Raft's `matchIndex`.
     pub(super) match_seq: u64,
     /// The commit index that the follower has received.
     pub(super) known_commit: u64,
-    /// The last entry whose hashes the follower has received, and the last one whose hashes are on their way.
+    /// The last entry whose hashes the follower has received. `sent_hashes` is the last entry whose
+    /// hashes are on their way.
     pub(super) known_hashes: u64,
     pub(super) sent_hashes: u64,
     /// The stage under which the follower catches up. `None` once it is promotable.
@@ -83,7 +90,8 @@ pub(super) struct Progress {
     pub(super) is_awaited: bool,
     pub(super) is_admitted: bool,
     pub(super) knows_admission: bool,
-    /// The newest [`Quorum`] that the follower has received. A build without quorum writes does not store it.
+    /// The newest [`Quorum`] that the follower has received. A build without quorum writes does not
+    /// store it.
     pub(super) quorum_received: Option<Quorum>,
     /// The newest [`Quorum`] that the follower has stored.
     pub(super) quorum_stored: Option<Quorum>,
@@ -113,7 +121,7 @@ impl Progress {
 /// A point in the log of one replica, which identifies a WAL write when its fsync completes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mark {
-    /// How often the log had been truncated. A truncation makes earlier marks void.
+    /// The number of times that the log had been truncated. A truncation invalidates earlier marks.
     truncations: u64,
     seq: u64,
 }
@@ -158,8 +166,9 @@ impl ReplicaState {
         self.checkpoint = None;
     }
 
-    /// Checks the order of the positions, in debug builds. Two orders do not hold: a quorum write is applied before it
-    /// is committed, and after a loss of data, a new primary may truncate the log below the commit index.
+    /// Checks the order of the positions, in debug builds. Two orderings that one might expect do
+    /// not hold: a quorum write is applied before it is committed, and after a loss of data, a new
+    /// primary may truncate the log below the commit index.
     pub(crate) fn assert_positions(&self) {
         let base = self.log.base().seq;
         let durable = self.durable_seq();
@@ -203,7 +212,8 @@ impl ReplicaState {
         self.assignment.is_assigned
     }
 
-    /// Returns whether the control plane has named this replica the primary, even if it does not act as that yet.
+    /// Returns whether the control plane has named this replica the primary, even if it does not
+    /// act as that yet.
     pub(crate) const fn is_named_primary(&self) -> bool {
         self.assignment.is_primary
     }
@@ -239,7 +249,8 @@ impl ReplicaState {
         (self.applied, self.log.last())
     }
 
-    /// Returns the last entry that is both committed and applied. The log must retain all later ones.
+    /// Returns the last entry that is both committed and applied. The log must retain all later
+    /// ones.
     pub(crate) fn completed_seq(&self) -> u64 {
         self.commit.min(self.applied.seq)
     }
@@ -260,20 +271,23 @@ impl ReplicaState {
         self.log.size_after(seq) - self.log.size_after(self.applied.seq)
     }
 
-    /// Keeps the entries after `seq` in memory too, for a compaction. `None` ends that.
+    /// Also keeps the entries after `seq` in memory, for a compaction. `None` ends this retention.
     pub(crate) fn retain_log_after(&mut self, seq: Option<u64>) {
         let known = self.log.retained_after;
         self.log.retained_after = seq.map(|seq| known.map_or(seq, |retained| retained.min(seq)));
     }
 
-    /// Sets whether a member is behind that could catch up from the log, if its tail is long enough.
+    /// Sets whether a member is behind and could catch up from the log, provided that the log's
+    /// tail is long enough.
     pub(crate) const fn set_awaits_member(&mut self, awaits: bool) {
         self.log.awaits_member = awaits;
     }
 
-    /// Drops the completed entries except for a tail, unless this is the primary: see [`Self::trim`].
+    /// Drops the completed entries except for a tail, unless this is the primary: see
+    /// [`Self::trim`].
     pub(crate) fn trim_as_follower(&mut self) {
-        // After a lost response, the primary sends committed entries again to a replica that catches up.
+        // A replica that catches up does not trim: after a lost response, the primary sends it
+        // committed entries again.
         if self.primary.is_none() && !self.assignment.is_catching_up {
             self.log.trim(self.completed_seq(), self.log_limits);
         }
@@ -288,7 +302,8 @@ impl ReplicaState {
         self.log.has_passed(position)
     }
 
-    /// Returns the position of the last applied operation, or of the snapshot that has it. `None`: there is none.
+    /// Returns the position of the last applied operation, or of the snapshot that contains it.
+    /// Returns `None` if there is neither.
     pub(crate) fn last_write(&self) -> Option<Position> {
         self.last_write_until(self.applied)
     }
@@ -298,7 +313,8 @@ impl ReplicaState {
         self.last_write_until(self.last())
     }
 
-    /// As [`Self::last_write`], but never a snapshot that may end with a no-op entry.
+    /// As [`Self::last_write`], but never returns the position of a snapshot that may end with a
+    /// no-op entry.
     pub(crate) fn last_known_write(&self) -> Option<Position> {
         self.log
             .last_write_until(self.applied.seq)
@@ -321,7 +337,8 @@ impl ReplicaState {
         self.log.last_write_until(end.seq).or(snapshot)
     }
 
-    /// Returns about `max_bytes` of the entries after `position`, or `None` if the log does not contain `position`.
+    /// Returns about `max_bytes` of the entries after `position`, or `None` if the log does not
+    /// contain `position`.
     pub(crate) fn entries_after(&self, position: Position, max_bytes: usize) -> Option<Vec<Entry>> {
         self.log_contains(position)
             .then(|| self.log.slice(position.seq, max_bytes))
@@ -344,12 +361,14 @@ impl ReplicaState {
         self.log.time()
     }
 
-    /// Raises that bound to `time`, the timestamp of a snapshot.
+    /// Raises the lower bound for the next entry's timestamp to `time`, the timestamp of a
+    /// snapshot.
     pub(crate) fn advance_time(&mut self, time: UnixMillis) {
         self.log.advance_time(time);
     }
 
-    /// Returns whether the entry after the applied one may be applied. A store is never ahead of the WAL.
+    /// Returns whether the entry after the applied one may be applied. A store is never ahead of
+    /// the WAL.
     pub(crate) fn can_apply(&self) -> bool {
         let seq = self.applied.seq + 1;
         seq <= self.durable_seq() && (seq <= self.commit || self.has_quorum(seq))
@@ -395,7 +414,8 @@ impl ReplicaState {
         Some((self.applied, entry))
     }
 
-    /// Takes back [`Self::next_to_apply`] for `entries`, which follow `position`: the store has not applied them.
+    /// Undoes [`Self::next_to_apply`] for `entries`, which follow `position`, because the store has
+    /// not applied them.
     pub(crate) fn unapply_after(&mut self, position: Position, entries: Vec<Entry>) {
         debug_assert!(
             position.seq <= self.applied.seq,
@@ -411,7 +431,8 @@ impl ReplicaState {
         self.durable.unwrap_or_else(|| self.mark()).seq
     }
 
-    /// Returns whether this replica has the entry at `position`, as rule 5 defines it.
+    /// Returns whether this replica has the entry at `position` durably, as the protocol's rule 5
+    /// (durability) requires.
     pub(crate) fn is_durable(&self, position: Position) -> bool {
         position.seq <= self.durable_seq() && position <= self.log.last()
     }
@@ -423,15 +444,16 @@ impl ReplicaState {
         }
     }
 
-    /// Returns what to write to the WAL next: the sequence number before the entries, the entries, and the mark to pass
-    /// to [`Self::handle_persisted`] after the fsync.
+    /// Returns what to write to the WAL next: the sequence number before the entries, the entries,
+    /// and the mark to pass to [`Self::handle_persisted`] after the fsync.
     pub(crate) fn take_unpersisted(&mut self) -> Option<(u64, Vec<Entry>, Mark)> {
         self.durable?;
         let (after, entries) = self.log.take_unpersisted()?;
         Some((after, entries, self.mark()))
     }
 
-    /// Makes [`Self::take_unpersisted`] return all entries after `seq` again, for a compaction. Returns their size.
+    /// Makes [`Self::take_unpersisted`] return all entries after `seq` again, for a compaction.
+    /// Returns their size.
     pub(crate) fn persist_again_after(&mut self, seq: u64) -> usize {
         self.log.persist_again_after(seq);
         self.checkpoint = None;

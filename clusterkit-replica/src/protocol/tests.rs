@@ -252,7 +252,8 @@ fn a_repeated_follow_request_keeps_the_admission() {
     let epoch = primary.handle_follow(node, stage, applied, last).unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(stage, epoch));
-    // The first response was lost. The follower may report its admission before it has the next operation.
+    // The first response was lost. The follower may report its admission before it has the next
+    // operation.
     primary.handle_follow(node, stage, applied, last).unwrap();
     write(&mut primary, b"a");
     assert!(apply(&mut primary).is_empty());
@@ -302,7 +303,8 @@ fn an_fsync_from_before_a_truncation_is_ignored() {
     let (.., before) = third.take_unpersisted().unwrap();
     let mut new = replica(assignment(2, true, &[3], &[]));
     assert!(send(&mut new, &mut third, 3));
-    // Its first primary writes nothing more. Now it is primary itself, and its disk reports the old log.
+    // Its first primary writes nothing more. Now it is primary itself, and its disk reports the old
+    // log.
     third.set_assignment(assignment(3, true, &[], &[]));
     let (.., after) = third.take_unpersisted().unwrap();
     third.handle_persisted(before);
@@ -365,7 +367,7 @@ fn a_stale_replica_adopts_the_newest_log_before_it_acts_as_primary() {
     let (.., mark) = second.take_unpersisted().unwrap();
     second.handle_persisted(mark);
     assert_eq!(apply(&mut second), ["a", "b"]);
-    // Earlier primaries are now fenced on the first one.
+    // Earlier primaries are now fenced on the first replica.
     assert_eq!(first.handle_compare(Epoch(1)), None);
 }
 
@@ -383,7 +385,8 @@ fn a_late_reply_about_an_earlier_stage_does_not_end_the_next_one() {
     follow(&mut primary, &other, 7);
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(StageId(7), Epoch(1)));
-    // The reply to this admission is in flight while the follower is reported as lagging and gets a new stage.
+    // The reply to this admission is in flight while the follower is reported as lagging and gets a
+    // new stage.
     follow(&mut primary, &other, 7);
     let late = primary.next_append(P, node, 1 << 20).unwrap();
     let sent = late.sent();
@@ -493,7 +496,8 @@ fn alone(epoch: u64, catching_up: &[(u64, u64)]) -> Assignment {
     }
 }
 
-/// Returns the primary of a restarted process, whose WAL has what `replica` would have written to it.
+/// Returns the primary of a restarted process, whose WAL has what `replica` would have written to
+/// it.
 fn restarted(
     replica: &mut ReplicaState,
     checkpoint: Option<Checkpoint>,
@@ -612,7 +616,8 @@ fn a_replica_that_catches_up_accepts_committed_entries_again() {
     assert_eq!(second.handle_append(append), first);
 }
 
-/// Returns the primary of epoch 1 and its followers on nodes 2 and 3. All have applied the operation `old`.
+/// Returns the primary of epoch 1 and its followers on nodes 2 and 3. All have applied the
+/// operation `old`.
 fn three_with_data() -> [ReplicaState; 3] {
     let mut primary = replica(assignment(1, true, &[2, 3], &[]));
     let [mut second, mut third] = [(); 2].map(|()| replica(assignment(1, false, &[], &[])));

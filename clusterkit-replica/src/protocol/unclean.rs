@@ -1,10 +1,11 @@
 //! The rules for a replica whose process did not shut down cleanly, after Kafka's KIP-966.
 //!
-//! Its WAL may have lost records after their fsync, and then looks as if they were never written. So the replica is
-//! *unclean* until it has caught up with a primary. It acts as primary only after reconciliation with a complete peer: another
-//! member that has every acknowledged operation which any other member has. That peer may be unclean too, as after a power
-//! failure: then one intact disk of the two is enough. If all such peers stay down, the cluster may mark them as diverged, which
-//! ends the wait with an alarm.
+//! Its WAL may have lost records after their fsync, and then looks as if they were never written.
+//! So the replica is *unclean* until it has caught up with a primary. It acts as primary only after
+//! reconciliation with a complete peer: another member that has every acknowledged operation which
+//! any other member has. That peer may be unclean too, as after a power failure: it is then enough
+//! that one of the two disks is intact. If all such peers stay down, the cluster may mark them as
+//! diverged, which ends the wait with an alarm.
 
 use clusterkit::id::{Epoch, RaftId};
 use clusterkit_core::partition::{OutOfSync, Partition};
@@ -23,8 +24,9 @@ impl ReplicaState {
         self.is_unclean
     }
 
-    /// Returns the members of which one must respond before this primary of `record` acts. May be empty.
-    /// `knows_eligible` says whether the cluster keeps track of the `eligible` replicas.
+    /// Returns the complete peers, one of which must respond before this replica acts as the
+    /// primary of `record`. The list may be empty. `knows_eligible` says whether the cluster keeps
+    /// track of the `eligible` replicas.
     pub(crate) fn complete_peers(
         &self,
         record: &Partition,
@@ -34,7 +36,8 @@ impl ReplicaState {
         if !self.is_unclean {
             return Vec::new();
         }
-        // An entry of a later epoch proves that this log has all that was acknowledged before the member fell behind.
+        // An entry of a later epoch proves that this log has all that was acknowledged before the
+        // member fell behind.
         let own = self.log.last().epoch;
         let behind = record
             .behind
@@ -51,12 +54,14 @@ impl ReplicaState {
                 .map(|behind| behind.node)
                 .filter(|node| eligible.contains(node)),
         );
-        // The members are in the order in which they fell behind, and the last of equals is chosen.
+        // The members are in the order in which they fell behind. Among those with the same epoch,
+        // the last one is chosen.
         if peers.is_empty()
             && !knows_eligible
             && let Some(last) = behind.clone().max_by_key(|behind| behind.since)
         {
-            // Their order says nothing in an epoch without entries, as after a crash of all.
+            // In an epoch without entries, as after a crash of all nodes, the order of the members
+            // says nothing about their logs.
             let is_as_new = |behind: &&OutOfSync| {
                 behind.node == last.node || (behind.since == last.since && own < last.since)
             };

@@ -15,7 +15,8 @@ use crate::position::{Position, Written};
 use crate::store::Store;
 
 impl<S: Store> Replica<S> {
-    /// Runs `job` as the only node that does so: see [`ClusterKit::run_while_owned`](clusterkit::ClusterKit::run_while_owned).
+    /// Runs `job` as the only node that does so: see
+    /// [`ClusterKit::run_while_owned`](clusterkit::ClusterKit::run_while_owned).
     ///
     /// # Errors
     /// [`Error::NotPrimary`] when `job` was not run. [`Error::Stopped`] when it was cancelled.
@@ -43,10 +44,10 @@ impl<S: Store> Replica<S> {
         })
     }
 
-    /// Runs `job` for each partition that this node owns, as the only node that does so, until the node stops. When
-    /// another node takes over, the job runs there. A job that returns while this node still owns the partition is
-    /// restarted. A job must return soon after [`OwnedPartition::is_releasing`]: until it does, the partition accepts
-    /// no requests.
+    /// Runs `job` for each partition that this node owns, as the only node that does so, until the
+    /// node stops. When another node takes over, the job runs there. A job that returns while this
+    /// node still owns the partition is restarted. A job must return soon
+    /// after [`OwnedPartition::is_releasing`]: until it does, the partition accepts no requests.
     ///
     /// # Examples
     /// A queue whose tasks are done one after the other, each by the node that owns its partition:
@@ -149,11 +150,12 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// The ownership of a partition, for a job. Its writes are fenced: none is written after the ownership has ended.
+/// The ownership of a partition, for a job. Its writes are fenced: none is written after the
+/// ownership has ended.
 pub struct OwnedPartition<S: Store> {
     replica: Replica<S>,
     owned: clusterkit::Owned,
-    /// What the last [`Self::read`] has seen.
+    /// The position that the last [`Self::read`] has seen.
     seen: Mutex<Position>,
 }
 
@@ -184,7 +186,8 @@ impl<S: Store> OwnedPartition<S> {
         self.owned.epoch()
     }
 
-    /// Returns whether another node waits to take over the partition, or this node stops. The job should then end soon.
+    /// Returns whether another node waits to take over the partition, or this node stops. The job
+    /// should then end soon.
     #[must_use]
     pub fn is_releasing(&self) -> bool {
         self.owned.is_releasing()
@@ -198,8 +201,8 @@ impl<S: Store> OwnedPartition<S> {
         self.owned.releasing().await;
     }
 
-    /// Waits until there is data that the last [`Self::read`] has not seen, or until another node wants to take over
-    /// the partition.
+    /// Waits until there is data that the last [`Self::read`] has not seen, or until another node
+    /// wants to take over the partition.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -236,7 +239,7 @@ impl<S: Store> OwnedPartition<S> {
     /// Calls `read` with the latest data of the partition, in the calling task.
     ///
     /// # Errors
-    /// [`Error::TooOld`] when this node does not have it within 5 s.
+    /// [`Error::TooOld`] when this node does not have the latest data within 5 s.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -265,7 +268,8 @@ impl<S: Store> OwnedPartition<S> {
         }
     }
 
-    /// Waits until the store has the latest data. Returns the lock on it, if the store may block.
+    /// Waits until the store has the latest data. If the store may block, returns the shared lock
+    /// on its data.
     async fn read_barrier(&self) -> Result<Option<OwnedRwLockReadGuard<()>>, Error> {
         let engine = &self.replica.0.engine;
         let partition = self.partition();

@@ -1,8 +1,8 @@
-//! Catch-up, on the side of a replica outside the ISR: it follows the primary until it is admitted, and then tells the
-//! control plane. `handlers` has the primary's side.
+//! Catch-up, on the side of a replica outside the ISR: it follows the primary until it is admitted,
+//! and then tells the control plane. `handlers` has the primary's side.
 //!
-//! The replica continues after its own log if the primary still has the next entries. Otherwise, or if its store on
-//! disk is empty, it installs a snapshot first.
+//! The replica continues after its own log if the primary still has the next entries. Otherwise, or
+//! if its store on disk is empty, it installs a snapshot first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,16 +37,19 @@ const NO_SPACE_BACKOFF: Duration = Duration::from_secs(10);
 /// How often a replica that waits for its admission checks whether the primary has changed.
 const EPOCH_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a replica waits for entries or its admission before it starts over. The primary may have dropped it.
+/// How long a replica waits for entries or its admission before it starts over. The primary may
+/// have dropped it.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For so long, a copy may just be waiting for its turn at the primary.
+/// How long failed attempts count as ordinary and are not reported: for this long, a transfer may
+/// just be waiting for its turn at the primary.
 const ORDINARY_RETRIES: Duration = Duration::from_secs(4);
 
-/// How long a replica waits for a verdict, and for the report of its halt, which may end meanwhile.
+/// How long a replica waits for a verdict, and how long it waits for its halt to be reported. The
+/// halt may end meanwhile.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a node with many transfers reports those that are complete. Below a second.
+/// How often a node with many transfers reports the completed ones. It must be less than a second.
 const BATCH_PERIOD: Duration = Duration::from_millis(200);
 
 const REPLACED: &str = "another node has become the primary";
@@ -108,7 +111,8 @@ impl Replication {
             }
             tokio::time::sleep(backoff).await;
         };
-        // In the ISR, it may be handed the partition at once, and a primary cannot get a verdict.
+        // Wait for a pending verdict first. Once in the ISR, the replica may be made the primary at
+        // once, and a primary cannot get a verdict.
         let decided = self
             .partitions
             .wait_for(partition, REPORT_TIMEOUT, |local| {
@@ -122,8 +126,9 @@ impl Replication {
         }
     }
 
-    /// While transfers wait for slots, waits for the next multiple of [`BATCH_PERIOD`], unless the replica is a repair.
-    /// The moves then share their commits in the control plane, which take more CPU than a small partition does.
+    /// While transfers wait for slots, waits for the next multiple of [`BATCH_PERIOD`], unless the
+    /// replica is a repair. The moves then share their commits in the control plane, which take
+    /// more CPU than a small partition does.
     async fn await_batch(&self, partition: PartitionId) {
         if self.fetch_slots.available_permits() <= FETCHES_MAX - FETCHES_PER_SOURCE
             && self
@@ -137,8 +142,9 @@ impl Replication {
         }
     }
 
-    /// On an ephemeral node, waits until the cluster knows whether the replica has halted at what it has just copied. Otherwise
-    /// the node could pass its readiness probe in between, and the platform would delete a node that reads the data.
+    /// On an ephemeral node, waits until the cluster knows whether the replica has halted at the
+    /// data that it has just copied. Otherwise the node could pass its readiness probe in between,
+    /// and the platform would then delete another node, which can read the data.
     async fn await_halt_reported(&self, partition: PartitionId) {
         let view = self.host.view();
         let Some(me) = view.me().filter(|me| view.is_ephemeral(*me)) else {
@@ -162,8 +168,8 @@ impl Replication {
         let _ = tokio::time::timeout(REPORT_TIMEOUT, reported).await;
     }
 
-    /// Follows the current primary until it has admitted this replica. Returns its epoch, or `None` if the replica has
-    /// been bypassed, and must ask again.
+    /// Follows the current primary until it has admitted this replica. Returns the primary's epoch,
+    /// or `None` if the replica has been bypassed, and must ask again.
     async fn follow(
         &self,
         partition: PartitionId,
@@ -182,7 +188,8 @@ impl Replication {
             (has_space && !local.condition().needs_snapshot())
                 .then(|| local.replica.applied_and_last())
         });
-        // If the primary's log has outrun one snapshot, it would outrun the next one at the same pace.
+        // Only the first transfer is paced: if the primary's log has outrun one snapshot, it would
+        // outrun the next snapshot at the same pace.
         let mut is_first = true;
         let mut transfer = || {
             let is_paced = std::mem::take(&mut is_first);
@@ -193,7 +200,7 @@ impl Replication {
             None => transfer().await?,
         };
         let epoch = loop {
-            // The primary counts this log as durable.
+            // Flush first, because the primary counts the log in a follow request as durable.
             partitions.flushed().await?;
             let follow = (partition, stage, positions);
             let response = self.peers.request_follow(primary, follow, REQUEST_TIMEOUT);
@@ -243,8 +250,8 @@ impl Replication {
             .is_some_and(|node| view.me() == Some(node))
     }
 
-    /// Waits while the primary of `epoch` feeds this bypassed replica. Returns true if the replica has become admitted or
-    /// unfit, and false if the primary has changed or may have dropped it.
+    /// Waits while the primary of `epoch` feeds this bypassed replica. Returns true if the replica
+    /// has become admitted or unfit, and false if the primary has changed or may have dropped it.
     async fn rest_while_bypassed(
         &self,
         partition: PartitionId,
@@ -260,7 +267,7 @@ impl Replication {
             let ended = self
                 .partitions
                 .wait_for(partition, PROGRESS_TIMEOUT, |local| {
-                    // The primary may have admitted it before it knew of the bypass.
+                    // The primary may have admitted this replica before it knew of the bypass.
                     let is_admitted = local.replica.is_admitted(stage, epoch);
                     let rests = local.replica.epoch() <= epoch
                         && local.condition().counts_as_synced()
@@ -275,8 +282,9 @@ impl Replication {
         }
     }
 
-    /// Fetches a snapshot of `partition` from its primary and installs it, once a transfer slot is free. Keeps the old
-    /// data until the snapshot has arrived. Returns the applied and the last position afterwards.
+    /// Fetches a snapshot of `partition` from its primary and installs it, once a transfer slot is
+    /// free. Keeps the old data until the snapshot has arrived. Returns the applied and the last
+    /// position afterwards.
     async fn transfer_snapshot(
         &self,
         primary: RaftId,
@@ -293,8 +301,9 @@ impl Replication {
         let mut data = self
             .fetch_snapshot(primary, partition, Some(transfer))
             .await?;
-        // A primary that cannot commit may have acknowledged more than it has applied. Keep what this replica has of
-        // that.
+        // A primary that cannot commit may have acknowledged more than it has applied. So also
+        // fetch the log up to this replica's last position, in order to keep such entries that the
+        // replica already has.
         let last = partitions.peek(partition, |local| local.replica.last());
         let last = last.ok_or(NOT_NEEDED)?;
         let entries = self.fetch_log(partition, data.position, last, primary);
@@ -305,8 +314,8 @@ impl Replication {
         Ok(positions.ok_or(NOT_NEEDED)?)
     }
 
-    /// Fetches a snapshot of `partition` from the member `from`: with a `transfer` for catch-up, without for
-    /// reconciliation.
+    /// Fetches a snapshot of `partition` from the member `from`: with a `transfer` for catch-up,
+    /// without for reconciliation.
     pub(crate) async fn fetch_snapshot(
         &self,
         from: RaftId,
@@ -316,7 +325,8 @@ impl Replication {
         self.fetch_pages(from, partition, transfer, false).await
     }
 
-    /// As [`Self::fetch_snapshot`]. One that `is_for_comparison` has only the states in memory, with their digests.
+    /// As [`Self::fetch_snapshot`]. With `is_for_comparison`, the snapshot has only the in-memory
+    /// states, with their digests.
     pub(crate) async fn fetch_pages(
         &self,
         from: RaftId,

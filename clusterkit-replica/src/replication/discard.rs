@@ -1,7 +1,9 @@
-//! [`Replication::discard`]: the only way to replace or delete the data of a replica. Its [`Reason`] decides whether the
-//! data is set aside first, and whether that is an alarm. `partitions::install` then changes the WAL and the store.
+//! [`Replication::discard`]: the only way to replace or delete the data of a replica. Its
+//! [`Reason`] decides whether the data is set aside first, and whether that is an alarm.
+//! `partitions::install` then changes the WAL and the store.
 //!
-//! The WAL of another cluster never becomes replicas: `engine::foreign` sets it aside before they are loaded.
+//! The content of another cluster's WAL is never loaded as replicas: `engine::foreign` sets it
+//! aside first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +24,7 @@ use crate::store::StoreError;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The backoff after a replica could not be set aside. Each attempt may write most of it.
+/// The backoff after a replica could not be set aside. Each attempt may write most of the replica.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 const CANNOT_SET_ASIDE: &str =
@@ -31,9 +33,9 @@ const CANNOT_SET_ASIDE: &str =
 /// Why the data of a replica is given up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Reason {
-    /// The partition has no use for a replica on this node any more.
+    /// The partition no longer needs a replica on this node.
     MovedAway,
-    /// The primary's log cannot continue this replica, which is outside the ISR.
+    /// This replica is outside the ISR, and cannot catch up from the primary's log.
     CatchUp,
     /// This replica is to be the primary, and another member has a newer log.
     Reconciliation,
@@ -43,13 +45,15 @@ pub(crate) enum Reason {
     Diverged,
     /// An operator restores a backup.
     Restore,
-    /// The same, but the store may still reject the snapshot, and the old data must then return.
+    /// An operator restores a backup, but the store may still reject the snapshot, and the old data
+    /// must then be brought back.
     UncheckedRestore,
     /// The node has left a history that the cluster has lost.
     LostHistory,
 }
 
-/// A replica whose data may go. It stays as it is until it is replaced or deleted here.
+/// A replica whose data may now be discarded. It stays as it is until it is replaced or deleted
+/// through this value.
 #[must_use]
 pub(crate) struct Discarded<'a> {
     partitions: &'a Arc<Partitions>,
@@ -59,8 +63,8 @@ pub(crate) struct Discarded<'a> {
 }
 
 impl Discarded<'_> {
-    /// Replaces the replica by `data`, if `is_due` still holds under its lock. Once that has begun, dropping the future
-    /// does not stop it.
+    /// Replaces the replica by `data`, if `is_due` still holds under its lock. Once that has begun,
+    /// dropping the future does not stop it.
     pub(crate) async fn replace(
         &self,
         data: FetchedSnapshot,
@@ -83,7 +87,8 @@ impl Discarded<'_> {
 }
 
 impl Replication {
-    /// Gives up the data of `partition` on this node, after saving what `reason` requires. After an error, it must stay.
+    /// Gives up the data of `partition` on this node, after saving what `reason` requires. After an
+    /// error, the data must be kept.
     pub(crate) async fn discard(
         &self,
         partition: PartitionId,
@@ -102,14 +107,15 @@ impl Replication {
             Reason::MovedAway | Reason::CatchUp => self.salvage(partition).await?,
             // By log matching, the replacement has every acknowledged write of this replica.
             Reason::Reconciliation | Reason::Skip => {}
-            // Its log is the primary's, but the primary may be the one whose state is wrong.
+            // The replica has the same log as the primary, but the primary may be the one whose
+            // state is wrong.
             Reason::Diverged => {
                 let saved = partitions.set_aside(partition, Aside::Diverged).await;
                 saved.inspect_err(|_| self.host.warn(CANNOT_SET_ASIDE))?;
             }
             // The operator has asked to overwrite the data.
             Reason::Restore => {}
-            // A crash would lose a copy in memory.
+            // The safety copy goes to a file, because a crash would lose a copy in memory.
             Reason::UncheckedRestore => {
                 if has(ReplicaState::last_write) {
                     safety_copy = partitions.set_aside(partition, Aside::Unique).await?;
@@ -129,7 +135,8 @@ impl Replication {
         })
     }
 
-    /// Sets the replica aside, with an alarm, if it has committed writes that the cluster may have lost.
+    /// Sets the replica aside, with an alarm, if it has committed writes that the cluster may have
+    /// lost.
     async fn salvage(&self, partition: PartitionId) -> Result<(), StoreError> {
         let node = self.host.node();
         let loss = self.host.view().last_loss(partition);
@@ -140,7 +147,8 @@ impl Replication {
                 |write: &Position| loss.is_some_and(|loss| write.epoch < loss.epoch);
             let replica = &local.replica;
             let applied = match replica.last_write() {
-                // A snapshot may end with the no-op entry of a primary that was alone, which its successor lacks.
+                // A snapshot may end with the no-op entry of a primary that was alone, which its
+                // successor lacks.
                 Some(write) if Some(write.epoch) < takeover && !is_before_loss(&write) => {
                     replica.last_known_write()
                 }
@@ -188,7 +196,8 @@ impl Replication {
         saved.map(drop)
     }
 
-    /// Returns once a primary may truncate the log of `partition`. After an error, it must stay.
+    /// Sets the replica aside if its unapplied entries may be lost writes, and returns once a
+    /// primary may truncate the log of `partition`. After an error, the log must be kept.
     pub(super) async fn salvage_tail(&self, partition: PartitionId) -> Result<(), StoreError> {
         let has_tail = self.partitions.peek(partition, |local| {
             local.replica.unapplied().next().is_some()
@@ -199,7 +208,8 @@ impl Replication {
         Ok(())
     }
 
-    /// Returns whether the history of `partition` lacks the write at `position`, or may lack it after a known loss.
+    /// Returns whether the history of `partition` lacks the write at `position`, or may lack it
+    /// after a known loss.
     async fn may_be_lost(
         &self,
         partition: PartitionId,

@@ -1,9 +1,12 @@
-//! Reports the replicas that have halted (`machine::halts`), and lets them continue where that is safe:
+//! Reports the replicas that have halted (`machine::halts`), and lets them continue where that is
+//! safe:
 //!
-//! - After a panic, if every other in-sync replica has had the same one.
-//! - From the snapshot of a replica that is past the entry, unless that one's build reads the entry: then this node is about
-//!   to be upgraded. So a rollback keeps the writes of the newer build.
-//! - From the primary's snapshot, if the state has diverged. A diverged primary yields its role if it can.
+//! - After a panic, if every other in-sync replica has had the same panic.
+//! - From the snapshot of a replica that is past the entry, so that a rollback keeps the writes of
+//!   the newer build. This is not done if that replica's build can read the entry, because this
+//!   node is then about to be upgraded.
+//! - From the primary's snapshot, if the state has diverged. A diverged primary yields its role if
+//!   it can.
 //! - After an error of the store, when a retry succeeds.
 //! - From the snapshot of a primary that leaves the cluster: see `succession`.
 
@@ -51,7 +54,8 @@ struct Peer {
 #[derive(PartialEq, Eq)]
 enum Retry {
     Soon,
-    /// The primary has another build, so only its replacement or its leave can help.
+    /// The primary has another build, so a retry can only help after the primary has been replaced
+    /// or has left.
     InNextEpoch,
     /// The replica has read a snapshot of this leaving primary, and volunteers as its successor.
     AtHandover(RaftId),
@@ -146,7 +150,8 @@ impl Replication {
         }
     }
 
-    /// Keeps the node from being ready while it has a snapshot that it cannot read, so that a rollout stops here.
+    /// Keeps the node from being ready while it has a snapshot that it cannot read, so that a
+    /// rollout stops here.
     pub(crate) fn report_unreadable(&self) {
         let mut halted = self.machine.halts.all().into_iter();
         let unreadable = halted.find(|(_, halt)| halt.cause == Cause::Snapshot);
@@ -160,7 +165,7 @@ impl Replication {
             self.partitions
                 .peek(*partition, |local| local.replica.log_bytes())
         });
-        // Beyond that, the halted replicas leave the ISR.
+        // Above this limit, the halted replicas leave the ISR.
         let is_full = sizes.sum::<usize>() > self.machine.memory.share(Pool::Retained);
         self.machine.halts.is_full.store(is_full, Ordering::Relaxed);
         self.report_unreadable();
@@ -199,7 +204,8 @@ impl Replication {
         self.host.handle().report("halts", [alarm]);
     }
 
-    /// Returns whether there is one.
+    /// Raises an alarm if a replay of the WAL gave different results than the first time. Returns
+    /// whether there was such a replay.
     fn report_changed_replay(&self) -> bool {
         let Some((partition, position)) = self.machine.halts.changed_replay.get() else {
             return false;
@@ -305,7 +311,8 @@ impl Replication {
         })
     }
 
-    /// Lets a diverged primary serve, with an alarm, once the cluster knows of its halt and has no other replica for the role.
+    /// Lets a diverged primary serve, with an alarm, once the cluster knows of its halt and has no
+    /// other replica for the role.
     async fn adopt_diverged(&self, partition: PartitionId, halt: &Halt, view: &ClusterView<'_>) {
         let is_last = view.partition(partition).is_some_and(|record| {
             let mut in_sync = record.in_sync();
@@ -319,7 +326,8 @@ impl Replication {
         {
             return;
         }
-        // That alarm has the cause, and a node has only one of each kind.
+        // After a changed replay, no further alarm is raised: the replay's alarm names the cause,
+        // and a node has only one alarm of each kind.
         let replay = self.machine.halts.changed_replay.get();
         if replay.is_none() {
             let text = format!(
@@ -396,8 +404,8 @@ impl Replication {
         });
     }
 
-    /// Replaces the data by the snapshot of `source`, and stays in the ISR. Returns false, and changes nothing,
-    /// unless this build reads all of it.
+    /// Replaces the data by the snapshot of `source`, and stays in the ISR. Returns false, and
+    /// changes nothing, unless this build reads all of it.
     pub(crate) async fn skip_to_snapshot(
         &self,
         partition: PartitionId,

@@ -1,4 +1,5 @@
-//! Handles the requests of other nodes: appends, catch-up and reconciliation. `snapshots` serves snapshot transfers.
+//! Handles the requests of other nodes: appends, catch-up and reconciliation. `snapshots` serves
+//! snapshot transfers.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -20,15 +21,16 @@ use crate::protocol::{Append, NotFollowed, Reply};
 use crate::replication::Replication;
 use crate::store::PAGE_BYTES;
 
-/// How long the response is delayed when the disk has no space for entries. The primary sends them again at once.
+/// How long the response is delayed when the disk has no space for entries. The primary sends them
+/// again at once.
 const NO_SPACE_DELAY: Duration = Duration::from_millis(200);
 
 impl Replication {
     fn handle_request(&self, from: RaftId, request: Request) -> Response {
         let follow = |(partition, stage, positions): Follow| {
             let followed = self.partitions.update(partition, |local| {
-                // Another build could store other bytes for the same entries (`machine::drift`), so an empty store takes
-                // a snapshot even if the log still has all of them.
+                // Another build could store other bytes for the same entries (`machine::drift`), so
+                // an empty store takes a snapshot even if the log still has all of them.
                 let (applied, last) = positions;
                 if last == Position::START
                     && self.machine.stores().any(AnyStore::may_keep)
@@ -53,7 +55,8 @@ impl Replication {
                         if bytes > 0 {
                             local.refused_bytes = if has_space { 0 } else { bytes };
                         }
-                        // A replica without space rejects entries, so the primary has it removed from the ISR.
+                        // A replica without space rejects entries, so that the primary asks to
+                        // remove it from the ISR.
                         let is_full = self.machine.halts.is_full.load(Ordering::Relaxed)
                             && local.condition().is_halted();
                         if has_space && local.condition().is_complete() && !is_full {
@@ -77,18 +80,21 @@ impl Replication {
                 Response::FollowingAll(follows.into_iter().map(follow).collect())
             }
             Request::Compare(partitions) => {
-                // Until this process has applied its own start, its logs may be from another history.
+                // Until this process has applied the record of its own start in the cluster's log,
+                // its partition logs may be from another history.
                 let me = self.host.view().me();
                 let compare = |(partition, epoch)| {
                     me?;
                     let compared = self.partitions.update(partition, |local| {
-                        // The log of a damaged replica is intact, and it gets no snapshot without a primary.
+                        // A damaged replica responds too: its log is intact, and it cannot get a
+                        // snapshot until there is a primary.
                         if local.condition().is_complete()
                             || local.condition().has_stopped_at_damage()
                         {
                             return local.replica.handle_compare(epoch);
                         }
-                        // It cannot provide a log before the store has the snapshot, so the primary asks again.
+                        // The replica cannot provide a log before the store has the snapshot, so
+                        // the primary asks again.
                         Some(local.replica.last()).filter(|last| *last == Position::START)
                     });
                     compared.flatten()
@@ -195,7 +201,8 @@ impl Answerer for RequestHandler {
         if matches!(&request, Request::Append(appends) if appends.iter().any(lacks_space)) {
             tokio::time::sleep(NO_SPACE_DELAY).await;
         }
-        // Entries stay on the thread that has read them, unless it would wait for a replica: all primaries share it.
+        // Entries are handled on the thread that has read them, unless that thread would have to
+        // wait for the lock of a replica: all primaries share the thread.
         let is_free = |append: &Append| {
             let mut is_free = false;
             partitions.try_peek(append.partition, |_| is_free = true);

@@ -1,10 +1,12 @@
 //! [`Replication`]: runs the `protocol` between the replicas on this node and those on others.
 //!
-//! `sender` is the primary's side, and `handlers` responds to peers. `catch_up` brings a replica into the ISR, with a
-//! snapshot from `snapshots` if it needs one. `reconcile` prepares a new primary. `discard` gives up the data of a replica.
+//! `sender` is the primary's side, and `handlers` responds to peers. `catch_up` brings a replica
+//! into the ISR, with a snapshot from `snapshots` if it needs one. `reconcile` prepares a new
+//! primary. `discard` gives up the data of a replica.
 //!
-//! This folder owns the snapshots that are being sent, and the limits for the requests of peers. It reaches other nodes
-//! only through `Peers`, and changes replicas and the WAL only through `Partitions`.
+//! This folder owns the snapshots that are being sent, and the limits for the requests of peers. It
+//! reaches other nodes only through `Peers`, and changes replicas and the WAL only through
+//! `Partitions`.
 
 mod catch_up;
 pub(crate) mod discard;
@@ -39,7 +41,8 @@ use crate::store::StoreError;
 /// How many snapshots a node fetches at the same time.
 const FETCHES_MAX: usize = 8;
 
-/// How many of those may come from one source. A slow one must leave slots for the others.
+/// How many of those snapshots may come from one source. A slow source must leave slots for the
+/// others.
 const FETCHES_PER_SOURCE: usize = 6;
 
 /// How many requests of peers a node handles at the same time.
@@ -52,13 +55,14 @@ pub(crate) struct Replication {
     partitions: Arc<Partitions>,
     monitor: Arc<Monitor>,
     transfers: Mutex<BTreeMap<(PartitionId, RaftId), SnapshotTransfer>>,
-    /// Held while a snapshot for another node is taken, so that each one counts before the next begins.
+    /// Held while a snapshot for another node is taken, so that each transfer is counted against
+    /// the limits before the next one begins.
     opening: Arc<AsyncMutex<()>>,
     /// Limits the snapshots that this node fetches at the same time.
     fetch_slots: Semaphore,
     source_slots: Mutex<BTreeMap<RaftId, Arc<Semaphore>>>,
     throttle: Throttle,
-    /// The requests of peers that may be handled at the same time.
+    /// Limits the number of requests from peers that are handled at the same time.
     handlers: Arc<Semaphore>,
     /// When the last warning about lagging replicas was logged.
     lag_warned_at: Mutex<Option<Instant>>,

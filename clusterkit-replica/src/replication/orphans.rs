@@ -1,7 +1,7 @@
 //! Deletes orphans: replicas of partitions that moved away while this node was down or cut off.
 //!
-//! The cluster asks only live nodes to delete a replica (see `engine::hooks`), so a node that returns compares what it
-//! has with the cluster state.
+//! The cluster asks only live nodes to delete a replica (see `engine::hooks`), so a node that
+//! returns compares what it has with the cluster state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,8 @@ impl Replication {
                     .machine
                     .used()
                     .any(|(_, state)| !state.store.keeps_snapshots());
-            // The hook deletes these. If it cannot, they are orphans once their stage has ended.
+            // The hook deletes the replicas that await cleanup. If it cannot, they become orphans
+            // once their stage has ended.
             orphans.retain(|partition| {
                 !view
                     .partition(*partition)
@@ -51,7 +52,8 @@ impl Replication {
                 tokio::time::sleep(RETRY_BACKOFF).await;
                 continue;
             }
-            // The data leaves the WAL in one compaction. One for each move would delay writes throughout.
+            // The deleted data leaves the WAL in one compaction at the end. A compaction for each
+            // move would delay writes throughout the rebalancing.
             if has_garbage
                 && !view.is_rebalancing()
                 && !view.partitions().any(PartitionView::awaits_cleanup)

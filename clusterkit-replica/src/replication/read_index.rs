@@ -1,4 +1,5 @@
-//! Asks the primary how far a replica must be for a read with bounded staleness. `handlers` responds.
+//! Asks the primary which position a replica must have applied for a read with bounded staleness.
+//! `handlers` responds.
 
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use crate::replication::Replication;
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 impl Replication {
-    /// Returns a read index: a position that covers every write acknowledged `age` ago. Asks the primary unless the
-    /// cached one is recent enough.
+    /// Returns a read index: a position that covers every write acknowledged `age` ago. Asks the
+    /// primary unless the cached one is recent enough.
     pub(crate) async fn read_index(
         &self,
         partition: PartitionId,

@@ -1,8 +1,10 @@
-//! Reconciliation: before this node acts as primary, it adopts the newest log among the members of the partition.
+//! Reconciliation: before this node acts as primary, it adopts the newest log among the members of
+//! the partition.
 //!
-//! Its disk may have been restored from a backup. If all nodes were stopped, the cluster cannot tell, and may name this
-//! node primary. Rule 7 of `protocol` says when reconciliation is due. It is also due after a primary that acknowledged
-//! quorum writes: see `protocol::quorum`, and after a crash: see `protocol::unclean`.
+//! The node's disk may have been restored from a backup. If all nodes were stopped, the cluster
+//! cannot tell, and may name this node primary. Rule 7 of `protocol` says when reconciliation is
+//! due. It is also due after a primary that acknowledged quorum writes (see `protocol::quorum`),
+//! and after a crash (see `protocol::unclean`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +42,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 const CHANGED: &str = "a replica or the primary has changed meanwhile";
 
-/// The reconciliation of a partition whose primary this node is to be.
+/// The reconciliation of a partition for which this node has been named primary.
 struct Reconciliation {
     partition: PartitionId,
     epoch: Epoch,
@@ -61,7 +63,8 @@ struct LogStatus {
 
 /// What keeps a reconciliation from ending.
 enum Obstacle {
-    /// One of these members must respond. With `are_down`, only their return or the limit of the wait can help.
+    /// One of these members must respond. With `are_down`, the wait ends only when one of them
+    /// returns, or when it times out.
     Awaits {
         members: Vec<RaftId>,
         are_down: bool,
@@ -137,7 +140,8 @@ impl Replication {
     pub(crate) async fn reconcile_logs(self: Arc<Self>) {
         let mut deadline = None;
         let mut alarm_at = None;
-        // The partitions whose peers are all down, and may be given up: since when, and after how long.
+        // The partitions whose awaited peers are all down, and may be given up. Each has the time
+        // at which its wait began, and the timeout of that wait.
         let mut limited: BTreeMap<(PartitionId, Epoch), (Instant, Duration)> = BTreeMap::new();
         loop {
             self.partitions.unreconciled().filled().await;
@@ -175,12 +179,13 @@ impl Replication {
                     .flatten();
                 let key = (partition, reconciliation.epoch);
                 let newest = found.iter().map(|(log, node)| (log.last, *node)).max();
-                // Wait for a member that is down only if no other one is live.
+                // Wait for a member that is down only if no other member is live.
                 let is_alone = reconciliation.live.is_empty() && reconciliation.is_awaited;
                 if let Some(Obstacle::Awaits { members, are_down }) = obstacle {
                     let is_missing = |node: &RaftId| Some(*node) != me && !has_responded(node);
                     let missing = Vec::from_iter(members.into_iter().filter(is_missing));
-                    // The limit counts from when it applies: a member that restarts needs a moment to report its setting again.
+                    // The timeout runs only from the moment at which it applies, because a member
+                    // that restarts needs a moment to report its setting again.
                     if are_down && let Some(limit) = self.wait_limit(partition, &missing, &found) {
                         let since = limited.get(&key).map(|(since, _)| *since);
                         still_limited
@@ -258,8 +263,8 @@ impl Replication {
         let slow = view
             .partition(partition)
             .and_then(PartitionView::slow_follower);
-        // Without the bypass, the response of the slow node would have ended the wait, unless that is for the holders of
-        // quorum writes.
+        // If the slow node had not been bypassed, its response would have ended the wait, unless
+        // the wait is for the members that hold quorum writes.
         let was_bypassed = found.iter().any(|(_, node)| Some(*node) == slow)
             && self
                 .partitions
@@ -338,7 +343,7 @@ impl Replication {
         if let Some((last, node)) = newest
             && self.partitions.peek(partition, |local| has_all(local)) == Some(false)
         {
-            // Often only operations that were never acknowledged.
+            // The missing entries are often only operations that were never acknowledged.
             tracing::debug!(%partition, %node, "fetching entries that this replica lacks");
             self.adopt_log(reconciliation, last, node).await?;
         }
@@ -374,7 +379,8 @@ impl Replication {
                 return Ok(merged.flatten().map(drop).ok_or(CHANGED)?);
             }
         }
-        // The local replica stays as it is until everything has arrived: `node` may fail, or delete its own.
+        // The local replica stays as it is until everything has arrived: `node` may fail, or delete
+        // its own replica.
         let mut data = self.fetch_snapshot(node, partition, None).await?;
         let entries = self.fetch_log(partition, data.position, last, node);
         data.entries = entries.await?.ok_or(CHANGED)?;
@@ -384,7 +390,8 @@ impl Replication {
             .await
     }
 
-    /// Returns the entries of `node` from `after` up to `last` at least, or `None` if its log does not have them.
+    /// Returns the entries of `node` from `after` up to at least `last`, or `None` if its log does
+    /// not have them.
     pub(super) async fn fetch_log(
         &self,
         partition: PartitionId,

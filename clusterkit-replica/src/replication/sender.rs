@@ -1,4 +1,5 @@
-//! Sends entries to followers, batched over all partitions. `net::window` decides when a peer gets the next request.
+//! Sends entries to followers, batched over all partitions. `net::window` decides when a peer gets
+//! the next request.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -36,7 +37,7 @@ impl Replication {
     }
 
     async fn send_to(self: Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
-        // Both have the requests in the same order.
+        // `window` and `exchanges` keep the requests in the same order.
         let mut window = Window::default();
         let mut exchanges = Vec::new();
         loop {
@@ -56,13 +57,15 @@ impl Replication {
         }
     }
 
-    /// Waits until `outbox` has partitions, and the window is open. Returns `None` if the window is full.
+    /// Waits until `outbox` has partitions, and the window is open. Returns `None` if the window is
+    /// full.
     async fn wait_until_due(&self, outbox: &Outbox, opens_at: Option<Instant>) -> Option<()> {
         let opens_at = opens_at?;
         outbox.due.filled().await;
         let wait = opens_at.saturating_since(self.host.now());
         if wait.is_zero() {
-            // Requests that have arrived already can still add their operations.
+            // Yield, so that requests which have already arrived can still add their operations to
+            // this batch.
             tokio::task::yield_now().await;
         } else {
             tokio::time::sleep(wait).await;
@@ -120,7 +123,8 @@ impl Replication {
                 return Outcome::Failed;
             }
         };
-        // They may have been queued again meanwhile. `update` adds those that still have something to send.
+        // These partitions may have been queued again meanwhile. Remove them: `update` queues the
+        // ones that still have something to send.
         outbox
             .due
             .remove(sent.iter().map(|(partition, _)| *partition));
@@ -151,7 +155,8 @@ impl Replication {
         Outcome::Rejected
     }
 
-    /// The timer of the primaries: sends the commit index to followers, and reports lagging ones to the control plane.
+    /// The timer of the primaries: sends the commit index to followers, and reports lagging ones to
+    /// the control plane.
     pub(crate) async fn tick_primaries(self: Arc<Self>) {
         let mut health = LocalHealth::default();
         loop {
@@ -203,7 +208,8 @@ impl Replication {
         });
     }
 
-    /// Tells `node` that the logs of this primary cannot continue its `replicas`. Returns those that it does not give up.
+    /// Tells `node` that its `replicas` cannot catch up from the logs of this primary. Returns the
+    /// replicas that `node` does not give up itself.
     async fn announce_stranded(
         &self,
         node: RaftId,
@@ -222,7 +228,8 @@ impl Replication {
     }
 }
 
-/// Waits until one of `futures` is complete, and removes it. `FuturesUnordered` would reschedule the task at each poll.
+/// Waits until one of `futures` is complete, and removes it. `FuturesUnordered` would reschedule
+/// the task at each poll.
 async fn take_finished<F: Future>(futures: &mut Vec<Pin<Box<F>>>) -> (usize, F::Output) {
     poll_fn(|context| {
         for index in 0..futures.len() {

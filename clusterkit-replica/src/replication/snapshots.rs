@@ -1,5 +1,5 @@
-//! Sends snapshots: takes one of a partition, and reads it from the store as the receiver asks for chunks. `catch_up`
-//! fetches them, and `partitions::install` takes them in.
+//! Sends snapshots: takes a snapshot of a partition, and reads it from the store as the receiver
+//! asks for chunks. `catch_up` fetches the chunks, and `partitions::install` installs them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +21,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many snapshots this node sends at the same time, for all partitions together.
 const TRANSFERS_MAX: usize = 32;
 
-/// A transfer is active for this long after a request. One that was given up must not hold up the others.
+/// A transfer counts as active for this long after a request. An abandoned transfer must not hold
+/// up the others.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A partition, and the node that fetches it.
@@ -34,16 +35,18 @@ struct Usage {
     page_bytes: usize,
 }
 
-/// Returns a transfer that must make room for a further one to `receiver`. A node fetches at most [`FETCHES_MAX`] at once,
-/// so it has given one up.
+/// Returns the transfer that must make room for a new transfer to `receiver`, if there is one. A
+/// node fetches at most [`FETCHES_MAX`] snapshots at once, so if it asks for more, it has abandoned
+/// one.
 fn oldest_beyond_share(transfers: &[Usage], receiver: RaftId) -> Option<Key> {
     let own = || transfers.iter().filter(|usage| usage.key.1 == receiver);
     let oldest = own().min_by_key(|usage| usage.requested_at)?;
     (own().count() >= FETCHES_MAX).then_some(oldest.key)
 }
 
-/// Returns whether a transfer to `receiver` may begin. The pages of the active ones may take `max_bytes`, and those for one
-/// receiver count as at most half of that: a page of a `State` is all of it, and must not hold up the other receivers.
+/// Returns whether a transfer to `receiver` may begin. The pages of the active transfers may take
+/// `max_bytes`, and the pages for one receiver count as at most half of that: a `State` is sent
+/// whole as one page, which must not hold up the other receivers.
 fn has_room(transfers: &[Usage], receiver: RaftId, now: Instant, max_bytes: usize) -> bool {
     let mut buffered = BTreeMap::new();
     for usage in transfers {
@@ -196,7 +199,8 @@ impl Replication {
         })
     }
 
-    /// Ends the transfers whose receiver has given up. An open snapshot keeps a database from reusing its space.
+    /// Ends the transfers whose receiver has given up. An open snapshot keeps a database from
+    /// reusing its space.
     pub(crate) async fn drop_idle_transfers(&self) {
         let now = self.host.now();
         self.drop_transfers(|_, transfer| {

@@ -1,8 +1,10 @@
-//! A primary leaves the cluster while its successors have halted, as when the first node of a rollout is taken back.
+//! Handles a primary that leaves the cluster while its successors have halted, for example when the
+//! first node of a rollout is rolled back.
 //!
-//! 1. A halted replica checks that its build reads the primary's snapshot. It then *volunteers*: it stops reporting its halt,
-//!    so that the cluster hands the partition over to it.
-//! 2. The handover ends the primary's writes. The volunteer takes the snapshot, and the primary waits for that.
+//! 1. A halted replica checks that its build reads the primary's snapshot. It then *volunteers*: it
+//!    stops reporting its halt, so that the cluster hands the partition over to it.
+//! 2. The handover ends the primary's writes. The volunteer installs the primary's snapshot, and
+//!    the primary waits for that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +19,11 @@ use crate::replication::Replication;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often an unreadable snapshot is fetched again. Clients may have overwritten the values that this build cannot hold.
+/// How often an unreadable snapshot is fetched again. Clients may have overwritten the values that
+/// this build cannot hold.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The leave of a primary, as another replica sees it.
+/// The departure of a primary from the cluster, as another replica sees it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Succession {
     /// Whether the primary is handing over to this node.
@@ -66,7 +69,8 @@ impl Volunteers {
 }
 
 impl Replication {
-    /// As a leaving primary whose writes have ended, waits until a successor that may have volunteered has all of them.
+    /// On a leaving primary whose writes have ended, waits until a successor that may have
+    /// volunteered has applied all of these writes.
     pub(crate) async fn await_successor(&self, partition: PartitionId) {
         let successor = || {
             let view = self.host.view();

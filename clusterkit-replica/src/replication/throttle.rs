@@ -1,5 +1,6 @@
-//! [`Throttle`]: paces the snapshots that `catch_up` fetches. They keep to the cluster's `move_bytes_per_second`. Without
-//! that limit, a move that repairs nothing yields to the users' writes. Data with a deadline is never paced.
+//! [`Throttle`]: paces the snapshots that `catch_up` fetches. They keep to the cluster's
+//! `move_bytes_per_second`. Without that limit, a move that repairs nothing yields to the users'
+//! writes. Data on a node that is about to be terminated is never paced.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -12,18 +13,22 @@ use tokio::time::sleep;
 
 use crate::replication::Replication;
 
-/// How much unused time a transfer may make up for, such as that for storing the last chunk.
+/// How much unused time a transfer may make up for, such as the time that it spent storing the last
+/// chunk.
 const BURST: Duration = Duration::from_millis(250);
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Moves yield on a node that applies more operations per second. It counts them over at least [`BURST`].
+/// Moves yield on a node that applies more than this many operations per second. The node counts
+/// them over at least [`BURST`].
 const BUSY_OPERATIONS: u32 = 20;
 
-/// A chunk then costs this many times as long as its request took. The busier the nodes are, the longer that is.
+/// While moves yield, a chunk costs this many times the duration of its request. The busier the
+/// nodes are, the longer a request takes.
 const YIELD_FACTOR: u32 = 8;
 
-/// Yielding leaves at least so many bytes per second, because a request also takes long if its peer is far away.
+/// A move that yields still gets at least this many bytes per second, because a request also takes
+/// long if its peer is far away.
 const YIELDING_RATE_MIN: u64 = 4_000_000;
 
 /// A token bucket for all transfers to this node.
@@ -44,7 +49,8 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Returns whether users are writing, now that the node has applied so many `operations`.
+    /// Returns whether users are writing. `operations` is the number of operations that the node
+    /// has applied so far.
     fn is_busy(&mut self, operations: u64, now: Instant) -> bool {
         let (since, before) = self.counted;
         let elapsed = now.saturating_since(since);
@@ -63,7 +69,8 @@ impl Bucket {
 }
 
 impl Replication {
-    /// Pauses a transfer after a chunk of `bytes`, which was `requested_at` that time.
+    /// Pauses a transfer after a chunk of `bytes`. `requested_at` is the time at which the chunk
+    /// was requested.
     pub(super) async fn throttle(&self, partition: PartitionId, bytes: u64, requested_at: Instant) {
         if let Some(pause) = self
             .pause_after(partition, bytes, requested_at)
@@ -84,7 +91,8 @@ impl Replication {
     ) -> Option<Duration> {
         let view = self.host.view();
         let now = self.host.now();
-        // Otherwise the partition takes no write without this replica, or may lose its other ones first.
+        // There is no pause below `min_in_sync`, where the partition takes no write without this
+        // replica, or with a deadline, where it may lose its other replicas first.
         let record = view
             .partition(partition)
             .filter(|record| !record.is_below_min_in_sync() && !record.has_deadline())?;
@@ -107,7 +115,8 @@ impl Replication {
         Some(bucket.take(cost, now))
     }
 
-    /// Shows in the operations that `copying` is held back, which also restarts its deadline. Never returns.
+    /// Reports as the progress of `copying` that it is being held back, which also restarts its
+    /// deadline. Never returns.
     pub(super) async fn report_throttling<T>(&self, copying: &Copying) -> T {
         let delayed = || self.throttle.delayed_bytes.load(Ordering::Relaxed);
         loop {

@@ -1,5 +1,5 @@
-//! [`Calls`]: the calls of the WAL and of the application's store that are in progress. `monitor::watchdog` finds those
-//! that hang.
+//! [`Calls`]: the calls of the WAL and of the application's store that are in progress.
+//! `monitor::watchdog` finds those that hang.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,8 +7,9 @@ use std::thread::{self, ThreadId};
 
 /// The calls in progress. Its lock is never held during a call.
 ///
-/// Their age is counted in ticks of the watchdog, so a pause of the whole process does not count. Calls may queue for a
-/// lock of the store, so the age of the oldest one counts only from when its queue last moved.
+/// The age of a call is counted in ticks of the watchdog, so a pause of the whole process does not
+/// count. Calls may queue for a lock of the store, so the age of the oldest call counts only from
+/// when its queue last moved.
 #[derive(Debug, Default)]
 pub(crate) struct Calls(Mutex<Table>);
 

@@ -1,4 +1,5 @@
-//! [`TypedAnswer`]: one type for the answers of all commands of a state, and the [`Rejection`] that takes the place of one.
+//! [`TypedAnswer`]: one type for the answers of all commands of a state, and the [`Rejection`] that
+//! takes the place of an answer.
 
 use std::any::Any;
 
@@ -16,17 +17,19 @@ const UNIT: &[u8] = b"\x02\xc0";
 /// The record of a [`TypedAnswer`] with [`UNIT`].
 const TYPED_UNIT: &[u8] = b"\x02\xc4\x02\x02\xc0";
 
-/// The first byte of a rejection, which no record has. Its reason follows.
+/// The first byte of a rejection. No record begins with this byte. The reason of the rejection
+/// follows.
 const REJECTED: u8 = 0xff;
 
-/// A longer answer might not be remembered for a retry.
+/// The maximum length of a rejection's reason. A longer answer might not be remembered for a retry.
 const REASON_MAX_BYTES: usize = 900;
 
-/// The reason why the application has not carried out a call. Its caller gets [`TypedCallError::Refused`](crate::typed::TypedCallError::Refused)
-/// with status 409.
+/// The reason why the application has not carried out a call. Its caller gets
+/// [`TypedCallError::Refused`](crate::typed::TypedCallError::Refused) with status 409.
 ///
-/// A command returns it as its [`TypedAnswer`]: from [`State::check`](crate::State::check), or from the `apply` of a store on
-/// disk, which then discards the changes. A query returns it as its error.
+/// A command returns it as its [`TypedAnswer`]: from [`State::check`](crate::State::check), or from
+/// the `apply` of a store on disk, which then discards the changes. A query returns it as its
+/// error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Rejection(String);
@@ -50,8 +53,9 @@ impl From<Rejection> for TypedAnswer {
     }
 }
 
-/// The [`Answer`](crate::State::Answer) of a state whose commands have their own answer types. [`answer`] creates it. The default is
-/// the answer `()`, for an operation that is no command, such as that of a timer.
+/// The [`Answer`](crate::State::Answer) of a state whose commands have their own answer types.
+/// [`answer`] creates it. The default is the answer `()`, for an operation that is not a command,
+/// such as the operation of a timer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TypedAnswer(Bytes);
@@ -63,8 +67,8 @@ impl Default for TypedAnswer {
 }
 
 impl TypedAnswer {
-    /// Returns the answer of a command of the type `C`, for a change feed or after [`Replica::write`](crate::Replica::write). Returns
-    /// `None` if it does not have that form.
+    /// Returns the answer of a command of the type `C`, for a change feed or after
+    /// [`Replica::write`](crate::Replica::write). Returns `None` if it does not have that form.
     #[must_use]
     pub fn of<C: TypedCommand>(&self) -> Option<C::Answer> {
         value::decode("answer", &self.0).ok()
@@ -83,7 +87,8 @@ impl TypedAnswer {
             .map_or(Ok(self.0), |rejection| Err(rejection.refusal()))
     }
 
-    /// The caller of a command whose answer cannot be encoded gets an error for the empty record.
+    /// An answer that cannot be encoded becomes an empty record, for which the caller of the
+    /// command gets an error.
     fn from_record(record: Result<scratch::Record, CodecError>) -> Self {
         Self(record.map_or_default(|record| copy_record(&record)))
     }

@@ -19,29 +19,34 @@ use crate::store::internals::{Rollback, Step, StoreInternals};
 use crate::store::savepoint::{Changes, Policy, Slot};
 use crate::store::{PerPartition, Snapshot, State, Store, StoreError, ignored_field, recode};
 
-/// How many bytes of a state are hashed for each operation, on average. A small state is thus hashed often, and a large one rarely.
+/// How many bytes of a state are hashed for each operation, on average. A small state is thus
+/// hashed often, and a large one rarely.
 const SAMPLED_BYTES: usize = 8;
 const EAGERLY_SAMPLED_BYTES: usize = 16 << 10;
 
-/// So many bytes are also hashed for each millisecond, so that a state which is rarely written is hashed after each write.
+/// This many bytes are also hashed for each millisecond, so that a state which is rarely written is
+/// hashed after each write.
 const SAMPLED_BYTES_PER_MS: usize = 4;
 
 /// A larger state is left to the scrub, because writes wait while a sample is hashed.
 const SAMPLE_MAX_BYTES: usize = 1 << 20;
 
-/// A type may serialize a `HashMap` as a list. Its digest then varies by chance, so a small state is decoded several times.
+/// A type may serialize a `HashMap` as a list. Its digest then varies by chance, so a small state
+/// is decoded several times.
 const DECODINGS_MAX: usize = 16;
 
 /// A [`Store`] that keeps one [`State`] for each partition in memory.
 ///
-/// [`Replica::start`](crate::Replica::start) also writes every operation to the WAL, and restores this store from it
-/// after a restart.
+/// [`Replica::start`](crate::Replica::start) also writes every operation to the WAL, and restores
+/// this store from it after a restart.
 pub struct InMemory<T> {
     slots: PerPartition<Slot<T>>,
     policy: Policy,
-    /// A partition enters it under the lock of its slot.
+    /// The partitions that have the changes of a failed operation. A partition is added under the
+    /// lock of its slot.
     torn: Mutex<BTreeSet<PartitionId>>,
-    /// Spares that lookup until the first one.
+    /// Whether any partition has ever been torn. It avoids the lookup in `torn` until the first one
+    /// is.
     was_torn: AtomicBool,
 }
 
@@ -250,7 +255,8 @@ impl<T: State> StoreInternals for InMemory<T> {
             SAMPLED_BYTES
         };
         self.slots.with(partition, |slot| {
-            // A power of two, so that replicas meet even if their estimates of the size differ.
+            // The intervals are powers of two, so that replicas sample at common positions even if
+            // their estimates of the size differ.
             let interval = slot.bytes.div_ceil(budget).next_power_of_two() as u64;
             let period = slot
                 .bytes

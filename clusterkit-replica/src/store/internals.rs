@@ -1,4 +1,5 @@
-//! [`StoreInternals`]: what the node needs from the stores of ClusterKit beyond [`Store`], which returns it.
+//! [`StoreInternals`]: what the node needs from the stores of ClusterKit beyond [`Store`], which
+//! returns it.
 
 use std::thread::ThreadId;
 
@@ -10,9 +11,9 @@ use crate::store::{Store, StoreError};
 
 /// The methods that only the stores of ClusterKit implement. Every other store has the defaults.
 pub trait StoreInternals {
-    /// Called at startup if the store has kept nothing of `partition`, but should have. Returns true
-    /// if only this partition is lost, which is then [damaged](Store::damaged). Otherwise the node
-    /// does not start.
+    /// Called at startup if the store has kept nothing of `partition`, but should have. Returns
+    /// true if only this partition is lost, which is then [damaged](Store::damaged). Otherwise the
+    /// node does not start.
     fn mark_lost(&self, _partition: PartitionId) -> bool {
         false
     }
@@ -34,13 +35,14 @@ pub trait StoreInternals {
         false
     }
 
-    /// Returns the migrator of a store whose upgrades can read the time. The entry of an upgrade then
-    /// has the current time. Otherwise it has the time of the entry before it.
+    /// Returns the migrator of a store whose upgrades can read the time. The entry of an upgrade
+    /// then has the current time. Otherwise it has the time of the entry before it.
     fn migrator(&self) -> Option<&dyn Migrator> {
         None
     }
 
-    /// Returns a field of `page`, the whole snapshot, that [`Store::restore`] would drop, and that is not `removed`.
+    /// Returns a field of `page`, the whole snapshot, that [`Store::restore`] would drop, and that
+    /// is not `removed`.
     ///
     /// # Errors
     /// The restore would change a value.
@@ -52,19 +54,22 @@ pub trait StoreInternals {
         Ok(None)
     }
 
-    /// Returns whether this build computes the `canonical` snapshot from `page`, the whole snapshot. If another replica has
-    /// sent both and that is false, its digests mean nothing to this one.
+    /// Returns whether this build computes the `canonical` snapshot from `page`, the whole
+    /// snapshot. If another replica has sent both and the result is false, the digests of that
+    /// replica cannot be compared with the digests of this one.
     fn computes_canonical(&self, _page: &[u8], _canonical: &[u8]) -> bool {
         true
     }
 
-    /// Returns a hash that differs between replicas on which the operation at `position` has left other data. It is called
-    /// once, after the operation's batch. If `is_eager`, it may take much longer than the operation.
+    /// Returns a hash that differs between replicas on which the operation at `position` has left
+    /// different data. It is called once, after the operation's batch. If `is_eager`, it may take
+    /// much longer than the operation.
     fn effect(&self, _partition: PartitionId, _position: Position, _is_eager: bool) -> Option<u64> {
         None
     }
 
-    /// Returns the interface of a store that may need the WAL to undo an operation. Its batches have one operation.
+    /// Returns the rollback interface of a store that may need the WAL to undo an operation. Such a
+    /// store gets batches of one operation.
     fn rollback(&self) -> Option<&dyn Rollback> {
         None
     }
@@ -77,7 +82,8 @@ pub trait Rollback {
     /// Says that the node has a WAL, so that the store needs no copy of its data in advance.
     fn rely_on_wal(&self);
 
-    /// Returns whether `partition` has the changes of a failed operation. Nothing may use its data until [`Self::rebuild`].
+    /// Returns whether `partition` has the changes of a failed operation. Nothing may use its data
+    /// until [`Self::rebuild`].
     fn is_torn(&self, partition: PartitionId) -> bool;
 
     /// Replaces the data of `partition` by the snapshot `page`, followed by `steps`.

@@ -1,4 +1,5 @@
-//! [`Journal`]: the operations since a `savepoint`. They share one buffer, so that an operation allocates nothing.
+//! [`Journal`]: the operations since a `savepoint`. They share one buffer, so that an operation
+//! allocates nothing.
 
 use bytes::{Buf as _, BufMut as _};
 use clusterkit::cluster::UnixMillis;
@@ -10,7 +11,8 @@ use crate::position::{Position, Write};
 
 #[derive(Default)]
 pub(super) struct Journal {
-    /// For each operation its position, time and version, and the length and the bytes of its record.
+    /// For each operation its position, time and version, and the length and the bytes of its
+    /// record.
     buffer: Vec<u8>,
     /// Where the last operation begins.
     last_at: usize,
@@ -21,7 +23,7 @@ impl Journal {
         self.buffer.len()
     }
 
-    /// After an error, the journal is useless.
+    /// Adds `write` to the journal. After an error, the journal must be discarded.
     pub(super) fn push(&mut self, write: &Write<impl Serialize>) -> Result<(), CodecError> {
         self.last_at = self.buffer.len();
         let mut buffer = std::mem::take(&mut self.buffer);
@@ -38,7 +40,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns the operations with their records.
+    /// Returns all operations except the last one, each with its record.
     pub(super) fn all_but_last(&self) -> impl Iterator<Item = Write<&[u8]>> {
         let mut rest = &self.buffer[..self.last_at];
         std::iter::from_fn(move || {
@@ -56,7 +58,8 @@ impl Journal {
         })
     }
 
-    /// Keeps the buffer for a journal of `max_bytes`, unless a large operation has grown it.
+    /// Empties the journal. It keeps enough of the buffer for a journal of `max_bytes`, and frees
+    /// what a large operation has added beyond that.
     pub(super) fn clear(&mut self, max_bytes: usize) {
         self.last_at = 0;
         self.buffer.clear();

@@ -1,11 +1,12 @@
-//! [`PerPartition`]: a value for each partition, with a lock of its own. Every write uses several, so finding one takes no other lock.
+//! [`PerPartition`]: a value for each partition, each with its own lock. Every write uses several
+//! of these tables, so finding a value takes no other lock.
 
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use clusterkit::id::PartitionId;
 use clusterkit_core::config::PARTITIONS_MAX;
 
-/// The values of so many consecutive partitions are allocated together.
+/// The number of consecutive partitions whose values are allocated together.
 const CHUNK: usize = 256;
 
 type Chunk<T> = Box<[Mutex<Option<T>>]>;
@@ -57,7 +58,7 @@ impl<T: Default> PerPartition<T> {
     }
 
     pub(crate) fn remove(&self, partition: PartitionId) {
-        // It is dropped without the lock.
+        // The value is dropped after the lock is released.
         let removed = self.existing(partition).and_then(|mut value| value.take());
         drop(removed);
     }

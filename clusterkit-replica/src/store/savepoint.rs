@@ -1,7 +1,9 @@
-//! [`Slot`]: the state of one partition of `in_memory`, with the savepoint that undoes an operation which panics or rejects.
+//! [`Slot`]: the state of one partition of `in_memory`, with the savepoint that undoes an operation
+//! which panics or rejects.
 //!
-//! A savepoint is a copy of the state, and a journal of the operations since. It doubles the memory of its partition, so
-//! [`Policy`] keeps one only where failures are expected. Elsewhere, the node rebuilds the partition from its WAL.
+//! A savepoint is a copy of the state, and a journal of the operations since. It doubles the memory
+//! of its partition, so [`Policy`] keeps one only where failures are expected. Elsewhere, the node
+//! rebuilds the partition from its WAL.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -16,13 +18,14 @@ use crate::store::State;
 use crate::store::answer::is_rejection;
 use crate::store::journal::Journal;
 
-/// A journal may grow to the size of its state, or to this. So each byte of an operation pays for the copy of one byte at most.
+/// A journal may grow to the size of its state, or to this size if that is larger. So each byte of
+/// an operation pays for copying at most one byte of the state.
 const JOURNAL_MIN_BYTES: usize = 32 << 10;
 
 /// For how long after a failure savepoints are kept, in milliseconds.
 const KEEP_MS: u64 = 10 * 60 * 1_000;
 
-/// After so many rebuilds, each of which reads the whole WAL, all partitions get a savepoint.
+/// After this many rebuilds, each of which reads the whole WAL, all partitions get a savepoint.
 const REBUILDS_MAX: u32 = 2;
 
 #[derive(Default)]
@@ -41,9 +44,10 @@ struct Savepoint<T> {
 }
 
 enum Saved<T> {
-    /// Unlike a clone, it keeps no replaced value alive, and so costs the operations that succeed less.
+    /// The encoded state. Unlike a clone, it keeps no replaced value alive, and so it is cheaper
+    /// for the operations that succeed.
     Encoded(Vec<u8>),
-    /// After a failure, because the next one may follow soon.
+    /// A clone of the state. It is used after a failure, because the next failure may follow soon.
     Cloned(Box<T>),
 }
 
@@ -77,7 +81,7 @@ impl Policy {
             || (is_recent && (slot.savepoint.is_some() || is_frequent()))
     }
 
-    /// Returns whether it is the first failure for a while.
+    /// Records a failed operation. Returns whether it is the first failure in `KEEP_MS`.
     pub(super) fn record_failure(&self, time: UnixMillis, changes: Changes) -> bool {
         let last = self.failed_at.swap(time.0, Ordering::Relaxed);
         let is_first = time.0.saturating_sub(last) >= KEEP_MS;
@@ -100,7 +104,8 @@ impl<T: State> Slot<T> {
         }
     }
 
-    /// Applies `write`, with a savepoint if the slot `is_guarded`. Returns its answer or its panic.
+    /// Applies `write`, with a savepoint if `is_guarded` is true. Returns its answer or its panic,
+    /// and what has become of its changes.
     pub(super) fn apply(
         &mut self,
         write: Write<T::Op>,
@@ -129,7 +134,7 @@ impl<T: State> Slot<T> {
         self.state.upgrade(from, to);
     }
 
-    /// Adds `write` to the journal. One that cannot be encoded ends the savepoint.
+    /// Adds `write` to the journal. A write that cannot be encoded discards the savepoint.
     fn log(&mut self, write: &Write<T::Op>) {
         let has_room = |savepoint: &Savepoint<T>| savepoint.journal.bytes() <= self.journal_max();
         if !self.savepoint.as_ref().is_some_and(has_room) {

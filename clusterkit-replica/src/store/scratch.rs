@@ -1,5 +1,5 @@
-//! Encodes values whose record is only looked at. A write does that several times on each replica, and a buffer that is used
-//! again is in the processor's cache.
+//! Encodes values whose record is only inspected, and not stored. A write does that several times
+//! on each replica, and a reused buffer is in the processor's cache.
 
 use std::cell::Cell;
 

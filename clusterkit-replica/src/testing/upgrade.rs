@@ -27,15 +27,18 @@ const WRITES: usize = 24;
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Rolls a cluster of three nodes from the `old` build of an application to the `new` one and back, under writes, and compares
-/// the replicas after each direction. Every restart compacts a WAL. The cluster [holds](Options::hold_version) the
-/// version of the old build.
+/// Rolls a cluster of three nodes from the `old` build of an application to the `new` one and back,
+/// under writes, and compares the replicas after each direction. Every restart compacts a WAL. The
+/// cluster [holds](Options::hold_version) the version of the old build.
 ///
-/// A build is a function that starts a node, and one that returns the operation with a given number. If the new build adds
-/// a field to a state, give the old one [`Options::removed_field`] for it, as in a real rollback. The manual's page "Change your application" has an example.
+/// A build is given as two functions: one starts a node, and the other returns the operation with a
+/// given number. If the new build adds a field to a state, give the old build
+/// [`Options::removed_field`] for it, as in a real rollback. The manual's page "Change your
+/// application" has an example.
 ///
 /// # Errors
-/// A node does not start, an operation cannot be stored, the cluster takes no writes, or replicas differ or stay halted.
+/// A node does not start, an operation cannot be stored, the cluster takes no writes, or replicas
+/// differ or stay halted.
 ///
 /// # Panics
 /// As [`TestCluster::settled`].
@@ -97,7 +100,7 @@ where
                 restarted = restarting => restarted?,
                 written = write(&running, &numbers, usize::MAX) => written?,
             }
-            // Such a node never becomes ready.
+            // A node with a snapshot that it cannot read never becomes ready.
             if let Some(reason) = cluster.node(number).unreadable_reason() {
                 return Err(reason.into());
             }

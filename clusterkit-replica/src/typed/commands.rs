@@ -1,6 +1,7 @@
 //! Runs a batch of commands as one batch of the engine.
 //!
-//! What is applied of a request is always a prefix of it. Otherwise a retry could apply a refused command after a later one.
+//! The commands of a request that get applied are always a prefix of that request. Otherwise a
+//! retry could apply a refused command after a later command.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::Ordering;
@@ -19,11 +20,12 @@ use crate::machine::operation::{Dedup, Encoded, InputHash, Operation};
 struct Taken {
     known: Known,
     operations: usize,
-    /// Why the next command is not.
+    /// The error for the first command that was left out of the batch.
     refusal: Option<CallRefusal>,
 }
 
-/// Returns the request id, the hash of the JSON body and the name of its sender, if a node has parsed the command from one.
+/// Splits the id of a command that a node has parsed from a JSON body into the request id, the hash
+/// of that body and the name of its sender. Returns `None` for any other id.
 fn split_origin(request_id: &[u8]) -> Option<(&[u8], u32, &[u8])> {
     let mut parts = request_id.splitn(3, |byte| *byte == 0);
     let id = parts.next()?;
@@ -93,14 +95,15 @@ impl Batch {
         }
     }
 
-    /// Adds the operations of a request to `ops`, up to the first one that is refused.
+    /// Adds the operations of a request to `ops`, and stops at the first command that is refused.
     fn prepare(&self, known: &Known, ops: &mut Vec<Encoded>) -> Result<(), CallRefusal> {
         let CallMode::Command(sequence) = known.request.mode else {
             unreachable!("a batch has one mode");
         };
         let handler = self.server.handler(known);
         let command = self.command(known);
-        // Each partition has its own numbers, and a restore into another layout hands a partition the ids of others.
+        // The client id is made distinct for each partition: each partition has its own sequence
+        // numbers, and a restore into another layout hands a partition the ids of other partitions.
         let client = sequence.client.wrapping_add(self.partition.0.into());
         for (number, (request_id, input)) in (sequence.number..).zip(known.request.calls()) {
             let (request_id, sent, named) = match split_origin(request_id) {
@@ -144,7 +147,8 @@ impl Batch {
         Ok(())
     }
 
-    /// Lets a request pass whose first operation is `op`.
+    /// Checks that a request, whose first operation is `op`, may be written: its state must be
+    /// admitted, and the other members must be able to read the operation.
     async fn admit(&self, known: &Known, op: &Encoded) -> Result<(), Error> {
         self.engine
             .admit_state(self.server.handler(known).state)
@@ -174,7 +178,8 @@ impl Batch {
         adopted
     }
 
-    /// Adds the result of each command of a request to `results`. Fails if the client should repeat the request.
+    /// Adds the result of each command of a request to `results`. Fails if the client should repeat
+    /// the request.
     fn collect(
         &self,
         taken: &Taken,

@@ -1,4 +1,5 @@
-//! [`Handler`]: one command or query without its types. `registry` creates it, and `commands`, `queries` and `json` call it.
+//! [`Handler`]: one command or query without its types. `registry` creates it, and `commands`,
+//! `queries` and `json` call it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicBool;
@@ -31,13 +32,14 @@ pub(super) enum Kind {
 
 pub(super) struct Command {
     pub(super) prepare: PrepareCommand,
-    /// Encodes the command's answer, from that of its operation.
+    /// Converts the answer of the command's operation into the encoded answer of the command.
     pub(super) answer: Box<dyn Fn(AnyAnswer) -> Result<Bytes, CallRefusal> + Send + Sync>,
     /// Whether the other members are known to read its operations.
     pub(super) is_adopted: AtomicBool,
 }
 
-/// Turns an input into an operation. With a request id, it gets the hash of the bytes that the caller has sent.
+/// Turns an input into an operation. If the call has a request id, the last argument is the hash of
+/// the bytes that the caller has sent.
 pub(super) type PrepareCommand =
     Box<dyn Fn(Place<'_>, &[u8], Option<u32>) -> Result<Prepared, CallRefusal> + Send + Sync>;
 
@@ -57,7 +59,7 @@ pub(super) struct Prepared {
     pub(super) record: Vec<u8>,
     pub(super) version: u32,
     pub(super) is_delete: bool,
-    /// Only a command with a request id has it.
+    /// The hash of the command's input. It is only set for a command with a request id.
     pub(super) input: Option<InputHash>,
 }
 
@@ -69,7 +71,7 @@ pub(super) struct Place<'a> {
 }
 
 impl Place<'_> {
-    /// Checks that `key` belongs here, and counts its use.
+    /// Checks that `key` belongs to this partition, and counts its use.
     pub(super) fn take_key(self, key: Option<&[u8]>) -> Result<(), CallRefusal> {
         let Some(key) = key else { return Ok(()) };
         let own = self.node.partition(key);
@@ -84,7 +86,7 @@ impl Place<'_> {
     }
 }
 
-/// Runs code of the application for one call, whose panic gets `status`.
+/// Runs code of the application for one call. A panic becomes a refusal with `status`.
 pub(super) fn catching<T>(
     status: u16,
     run: impl FnOnce() -> Result<T, CallRefusal>,
@@ -98,9 +100,10 @@ pub(super) fn catching<T>(
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(panicked)
 }
 
-/// Returns what the caller of a call that has failed with `error` gets.
+/// Returns the refusal that the caller gets when a call has failed with `error`.
 pub(super) fn refusal(error: &Error) -> CallRefusal {
-    // On the wire, 500 says that a command was applied.
+    // These errors must not keep their status 500, because on the wire 500 says that a command was
+    // applied.
     let status = match error {
         Error::Encode(_) => 400,
         Error::Store(_) => 503,

@@ -15,7 +15,8 @@ use serde::Serialize;
 
 use super::json_input::parse;
 
-/// The status of a call whose partition no replica can read. After a 503, the client would retry until its deadline.
+/// The status of a call whose partition no replica can read. After a 503, the client would retry
+/// until its deadline.
 pub(super) const UNREADABLE: u16 = 501;
 
 type Json = Result<Vec<u8>, Problem>;
@@ -78,7 +79,7 @@ fn print<A: Serialize>(answer: Result<A, TypedCallError>, unprintable: ProblemCo
         Problem::new(unprintable, message)
     };
     let printed = serde_json::to_string(&answer).map_err(|error| refuse(&error))?;
-    // That is how serde_json prints an infinite number.
+    // serde_json prints a non-finite number as `null`.
     if printed.contains("null")
         && let Some(number) = value::non_finite(&answer)
     {

@@ -1,8 +1,10 @@
-//! Parses the JSON body of a call, for `json`. An input arrives unchanged, or is refused with the name of its field.
+//! Parses the JSON body of a call, for `json`. An input arrives unchanged, or is refused with the
+//! name of its field.
 //!
-//! serde buffers the content of tagged enums and flattened structs, so no wrapper around the parser sees what it ignores there.
-//! The input is therefore printed again. A member that is missing then may still have been read, under an alias for example: it
-//! was ignored only if nonsense in its place gives the same input.
+//! serde buffers the content of tagged enums and flattened structs, so no wrapper around the parser
+//! sees what it ignores there. The parsed input is therefore printed as JSON again. A member that
+//! is missing from that output may still have been read, under an alias for example. It counts as
+//! ignored only if replacing its value with nonsense gives the same input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const NONSENSE: &str = r#"{"\u0001":[{}]}"#;
 
-/// How many members are tried. Each costs one parsing of the body.
+/// The maximum number of members that are probed. Each probe parses the body once more.
 const PROBES_MAX: usize = 64;
 
 /// The deepest nesting that serde_json parses.
@@ -25,14 +27,17 @@ const DEPTH_MAX: usize = 128;
 struct Member<'a, 'p> {
     /// Its place, such as `items[2].price`.
     path: &'p str,
-    /// A hash of the keys that lead to it. Indexes do not count, because a set changes them.
+    /// A hash of the keys that lead to the member. Array indexes are left out, because parsing into
+    /// a set changes them.
     keys: u64,
-    /// A hash of its own key, its depth and the size of its object. That mostly tells the fields of different types apart.
+    /// A hash of its own key, its depth and the size of its object. That mostly tells the fields of
+    /// different types apart.
     field: u64,
     value: &'a str,
 }
 
-/// An empty body stands for an input without fields. An unknown field is refused, because its sender may be a later build.
+/// Parses `body` as the input of a call. An empty body stands for an input without fields. An
+/// unknown field is refused, because its sender may be a later build.
 pub(super) fn parse<T: Serialize + DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     let refuse = |message: String| Problem::new(ProblemCode::BadJson, message);
     let body = str::from_utf8(body.trim_ascii()).map_err(|error| {
@@ -67,7 +72,8 @@ pub(super) fn parse<T: Serialize + DeserializeOwned>(body: &[u8]) -> Result<T, P
     }
 }
 
-/// An error comes with the path at which the parser has noticed it, which is empty for the whole document.
+/// An error comes with the path at which the parser has noticed it, which is empty for the whole
+/// document.
 fn read<T: DeserializeOwned>(body: &str) -> Result<T, (String, serde_json::Error)> {
     let mut reader = serde_json::Deserializer::from_str(body);
     let input = serde_path_to_error::deserialize(&mut reader).map_err(|error| {
@@ -82,7 +88,8 @@ fn describe_error(body: &str, path: &str, error: &serde_json::Error) -> String {
     if body.is_empty() {
         return String::from("the body is empty, must be the input of the call as JSON");
     }
-    // In buffered content, the path ends early. The error quotes the value, though.
+    // For content that serde has buffered, the path stops before the faulty field. The error quotes
+    // the faulty value, though, so search for that value.
     let message = error.to_string();
     let mut quoted = None;
     visit_members(body, &mut |member| {
@@ -106,7 +113,8 @@ fn describe_error(body: &str, path: &str, error: &serde_json::Error) -> String {
     }
 }
 
-/// Returns the path of a member of `body` that its type ignores. `again` is the parsed input, printed again.
+/// Returns the path of a member of `body` that its type ignores. `again` is the parsed input,
+/// printed again.
 fn ignored_member(body: &str, again: &str, is_same: &dyn Fn(&str) -> bool) -> Option<String> {
     if body == again {
         return None;
@@ -142,7 +150,8 @@ fn ignored_member(body: &str, again: &str, is_same: &dyn Fn(&str) -> bool) -> Op
     found
 }
 
-/// Visits the members of all objects in `document`, each before those in its value.
+/// Visits the members of all objects in `document`. Each member is visited before the members that
+/// are nested in its value.
 fn visit_members<'a>(document: &'a str, visit: &mut dyn FnMut(Member<'a, '_>)) {
     walk(document, &mut String::new(), 0, 0, visit);
 }

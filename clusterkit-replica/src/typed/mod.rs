@@ -1,7 +1,8 @@
-//! Serves [typed calls](clusterkit::client::typed): commands and queries that a client, or any node, calls by key. See the manual's
-//! page "Typed calls and HTTP routes".
+//! Serves [typed calls](clusterkit::client::typed): commands and queries that a client, or any
+//! node, calls by key. See the manual's page "Typed calls and HTTP routes".
 //!
-//! A command becomes an operation of a state, and a query a read of it. So the stored data does not depend on the calls.
+//! A command becomes an operation of a state, and a query becomes a read of that state. So the
+//! stored data does not depend on the calls.
 //!
 //! ```
 //! use std::collections::BTreeMap;

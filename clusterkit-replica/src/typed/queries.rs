@@ -1,4 +1,5 @@
-//! Runs a batch of queries as one read of the engine, or as several while their answers wait to be sent.
+//! Runs a batch of queries as one read of the engine, or as several while their answers wait to be
+//! sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ impl Batch {
                 .into_iter()
                 .filter_map(|request| self.resolve(request, false)),
         );
-        // The pool for blocking work may need both.
+        // A thread of the blocking pool may need both the batch and its requests.
         let shared = Arc::new((self, known));
         let (batch, known) = &*shared;
         let mut done = 0;
@@ -55,7 +56,7 @@ impl Batch {
         }
     }
 
-    /// Answers the first `queries`, while the connection has room for the answers.
+    /// Runs `queries` in order, and stops when the connection has no room for more answers.
     fn answer(&self, queries: &[Known]) -> Vec<Result<Bytes, CallRefusal>> {
         let mut answers = Vec::with_capacity(queries.len());
         let mut room = self.replies.room();

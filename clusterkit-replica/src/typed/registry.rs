@@ -24,7 +24,8 @@ use crate::machine::operation::InputHash;
 use crate::store::answer::{Rejection, TypedAnswer};
 use crate::store::{Store, StoreError, ignored_field, scratch};
 
-/// The commands and queries of the store `S`: see [`ReplicaBuilder::calls`](crate::states::ReplicaBuilder::calls).
+/// The commands and queries of the store `S`: see
+/// [`ReplicaBuilder::calls`](crate::states::ReplicaBuilder::calls).
 #[must_use = "the builder needs the registry back"]
 pub struct CallRegistry<S: Store> {
     store: Arc<Adapter<S>>,
@@ -50,7 +51,8 @@ impl QueryContext<'_> {
         self.0.partition
     }
 
-    /// Returns the time of the cluster, for data that has expired although its timer is late.
+    /// Returns the cluster's time, so that a query can recognise data that has expired but whose
+    /// timer has not fired yet.
     #[must_use]
     pub fn time(self) -> UnixMillis {
         self.0.node.wall()
@@ -58,8 +60,8 @@ impl QueryContext<'_> {
 }
 
 impl<S: Store<Answer = TypedAnswer>> CallRegistry<S> {
-    /// Serves the command `C` as the operation that `to_op` returns, which is usually a variant of an enum. The state gives the
-    /// answer with [`answer`](super::answer()).
+    /// Serves the command `C` as the operation that `to_op` returns, which is usually a variant of
+    /// an enum. The state gives the answer with [`answer`](super::answer()).
     pub fn command<C: TypedCommand>(
         self,
         to_op: impl Fn(C) -> S::Op + Send + Sync + 'static,
@@ -67,8 +69,8 @@ impl<S: Store<Answer = TypedAnswer>> CallRegistry<S> {
         self.add_command(move |command| Ok(to_op(command)), TypedAnswer::into_reply)
     }
 
-    /// As [`Self::command`], for a command that needs validation. An error of `to_op` is the reason why the caller is
-    /// [refused](super::TypedCallError::Refused), and nothing enters the log.
+    /// As [`Self::command`], for a command that needs validation. An error of `to_op` is the reason
+    /// why the caller is [refused](super::TypedCallError::Refused), and nothing enters the log.
     pub fn try_command<C: TypedCommand>(
         self,
         to_op: impl Fn(C) -> Result<S::Op, String> + Send + Sync + 'static,
@@ -86,8 +88,8 @@ impl<S: Store<Answer: DeserializeOwned>> CallRegistry<S> {
         }
     }
 
-    /// As [`Self::try_command`], for a state that has its own type of answers, such as one with stored data. `to_answer` converts
-    /// the answer of the operation.
+    /// As [`Self::try_command`], for a state that has its own answer type, such as a state that
+    /// already has stored data. `to_answer` converts the answer of the operation.
     pub fn command_with<C: TypedCommand>(
         self,
         to_op: impl Fn(C) -> Result<S::Op, String> + Send + Sync + 'static,
@@ -98,7 +100,8 @@ impl<S: Store<Answer: DeserializeOwned>> CallRegistry<S> {
 
     /// Serves the query `Q` with `run`, which gets the data of one partition.
     ///
-    /// If no store [may block](Store::is_blocking), `run` is called in the task of the client's connection, and should be quick.
+    /// If no store [may block](Store::is_blocking), `run` is called in the task of the client's
+    /// connection, and should be quick.
     pub fn query<Q: TypedQuery>(
         self,
         run: impl Fn(&S::View, Q) -> Q::Answer + Send + Sync + 'static,
@@ -106,8 +109,9 @@ impl<S: Store<Answer: DeserializeOwned>> CallRegistry<S> {
         self.query_with(move |view, query, _| Ok::<_, Error>(run(view, query)))
     }
 
-    /// As [`Self::query`], for a query that needs the time or can fail. The caller gets the text of an error in a
-    /// [`TypedCallError::Unavailable`](super::TypedCallError::Unavailable), unless the error is a [`Rejection`].
+    /// As [`Self::query`], for a query that needs the time or can fail. The caller gets the text of
+    /// an error in a [`TypedCallError::Unavailable`](super::TypedCallError::Unavailable), unless
+    /// the error is a [`Rejection`].
     pub fn query_with<Q: TypedQuery, E: Into<StoreError>>(
         mut self,
         run: impl Fn(&S::View, Q, QueryContext<'_>) -> Result<Q::Answer, E> + Send + Sync + 'static,
@@ -181,7 +185,8 @@ fn own_answer<S: Store<Answer: DeserializeOwned>>(
     value::decode("answer", &first.0).map_err(|error| failed(500, &error))
 }
 
-/// Decodes an input. One from a later build is refused if this build would ignore a part of it.
+/// Decodes an input. An input from a later build is refused if this build would ignore a part of
+/// it.
 fn decode_input<T: Serialize + DeserializeOwned>(input: &[u8]) -> Result<T, CallRefusal> {
     let decoded: T = value::decode("the input", input).map_err(|error| {
         let mut reader = Reader::new(input.get(1..).unwrap_or_default());

@@ -1,4 +1,5 @@
-//! [`Server`]: the handlers of a node with their metrics, and what `commands` and `queries` share: finding a handler, and replying.
+//! [`Server`]: the handlers of a node with their metrics, and what `commands` and `queries` share:
+//! finding a handler, and replying.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::engine::Engine;
 use crate::metrics::BOUNDS;
 
 pub(super) struct Server {
-    /// Each with its series of `durations`.
+    /// Each handler, with its series in the histogram `durations`.
     handlers: Vec<(Handler, DurationSeries)>,
     durations: DurationHistogram,
     errors: Counters,
@@ -35,7 +36,7 @@ pub(super) struct Batch {
 pub(super) struct Known {
     pub(super) request: CallRequest,
     handler: usize,
-    /// Ends with the reply.
+    /// The tracing span of the request, which ends with the reply.
     _span: Span,
 }
 
@@ -120,7 +121,7 @@ impl Batch {
                 name.escape_ascii()
             );
             let refusal = CallRefusal::new(404, reason);
-            // A name that a client has made up must not become a label.
+            // A name that a client has made up must not become a metric label.
             self.server.count_errors("", &refusal, request.count());
             self.replies
                 .refuse(request.id, &refusal, node.topology().epoch());
@@ -146,7 +147,7 @@ impl Batch {
         );
     }
 
-    /// Sends the `results` of a request, which were there at `ended`.
+    /// Sends the `results` of a request, which were ready at the time `ended`.
     pub(super) fn reply(
         &self,
         known: &Known,

@@ -1,4 +1,5 @@
-//! [`Service`]: what the port of the node calls. It passes each batch to `commands` or `queries`.
+//! [`Service`]: the entry point for the typed calls that arrive on the node's port. It passes each
+//! batch to `commands` or `queries`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -27,24 +28,26 @@ use crate::machine::operation::InputHash;
 
 const NOT_RUNNING: &str = "the node is starting or has stopped";
 
-/// A JSON answer up to this size is sent even if the others take all their memory.
+/// A JSON answer up to this size is sent even if other unsent answers have reached their memory
+/// limit.
 const SMALL_JSON_BYTES: usize = 16 << 10;
 
-/// Clones share everything.
+/// Serves the typed calls of a node. Clones share all state.
 #[derive(Clone)]
 pub(crate) struct Service(Arc<Inner>);
 
 struct Inner {
     server: Arc<Server>,
-    /// The engine owns the node, which owns this service.
+    /// A weak reference, because the engine owns the node, which owns this service.
     engine: OnceLock<Weak<Engine>>,
-    /// The client for the JSON routes. It has a handle of the node, so a task of the engine keeps it alive.
+    /// The client for the JSON routes. The reference is weak because the client holds a handle of
+    /// the node. A task of the engine keeps the client alive.
     client: Mutex<Weak<Client>>,
     /// The size of the JSON answers that their clients have not read yet.
     unsent_bytes: Arc<AtomicUsize>,
 }
 
-/// A JSON answer, which is counted until it is sent.
+/// A JSON answer, whose size is counted in `unsent_bytes` until it is sent.
 struct Unsent(Vec<u8>, Arc<AtomicUsize>);
 
 impl AsRef<[u8]> for Unsent {
@@ -150,7 +153,8 @@ impl Service {
         })
     }
 
-    /// Returns `None` if `answer` does not fit into `limit`. One that is alone always fits.
+    /// Counts `answer` in `unsent_bytes` until it is sent. Returns `None` if the total would exceed
+    /// `limit`. An answer always fits if it is small, or if no other answer is counted.
     fn count_until_sent(&self, mut answer: Vec<u8>, limit: usize) -> Option<Bytes> {
         let bytes = answer.len();
         if bytes <= SMALL_JSON_BYTES {
@@ -163,7 +167,8 @@ impl Service {
     }
 }
 
-/// Returns why no replica of `partition` can serve before an operator starts another build, if that is so.
+/// If no replica of `partition` can serve until an operator starts another build, returns the
+/// reason.
 fn unreadable_everywhere(engine: &Engine, partition: PartitionId) -> Option<String> {
     let halt = engine.machine().halts.get(partition);
     let halt = halt.filter(|halt| halt.cause == Cause::Snapshot)?;

@@ -1,4 +1,5 @@
-//! Lets the JSON routes make their calls as messages between members, where a proxy refuses the connections of typed calls.
+//! Lets the JSON routes make their calls as messages between members, where a proxy refuses the
+//! connections of typed calls.
 
 use std::sync::Weak;
 use std::time::Duration;

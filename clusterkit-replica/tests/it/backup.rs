@@ -73,7 +73,8 @@ async fn expect_small_backup(nodes: &[Node]) {
     assert_eq!(&*node.get_data("motd").unwrap().value, b"hello");
 }
 
-/// Returns `client`, and a future that ends once it has done a partition in `phase`.
+/// Returns `client`, and a future that completes once the client has finished a partition in
+/// `phase`.
 fn watched(client: BackupClient, phase: BackupPhase) -> (BackupClient, impl Future<Output = ()>) {
     let (sender, mut progress) = watch::channel(BackupProgress::default());
     let client = client.on_progress(move |update| _ = sender.send_replace(update));
@@ -95,7 +96,7 @@ async fn a_backup_under_load_is_restored_onto_another_number_of_nodes() {
         ..ConfigChange::default()
     };
     old[0].cluster().admin().configure(change).await.unwrap();
-    // One page, of several chunks.
+    // This value makes one snapshot page that spans several chunks.
     assert!(write(&old, u32::MAX, value(2_500_000)).await);
     let acknowledged = RefCell::new(Vec::new());
     let writers = (0..WRITERS).map(async |writer| {
@@ -364,7 +365,8 @@ async fn a_restore_ends_after_all_followers_have_missed_its_snapshot() {
     };
     followers().for_each(|follower| follower.0.rejects_pages.store(true, Ordering::SeqCst));
     let recovering = async {
-        // The primary has given up its offers, and could remove only one of them.
+        // The primary has given up offering the snapshot, and could remove only one of the
+        // followers from the ISR.
         until("both followers have left the ISR", async || {
             let view = nodes[0].cluster().log_view();
             view.state.partition(P).unwrap().behind.len() == 2
@@ -405,7 +407,8 @@ async fn sum_of_three(machine: &Arc<Machine>) -> Replica<InMemory<Sum>> {
     node
 }
 
-/// Numbers that are their own routing keys. The careless one also keeps those of other partitions.
+/// Numbers that are their own routing keys. With `IS_CARELESS`, the state also keeps numbers that
+/// belong to other partitions.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Numbers<const IS_CARELESS: bool>(Vec<u8>);
 
@@ -696,7 +699,7 @@ async fn a_node_without_replication_prevents_a_restore_before_it_changes_anythin
         .await
         .unwrap();
     other.wait_settled(LIMIT).await.unwrap();
-    // So it keeps all partitions.
+    // With balancing paused, this node keeps all partitions.
     other
         .admin()
         .pause(clusterkit::admin::Work::Balance, "")

@@ -66,7 +66,7 @@ async fn a_request_id_belongs_to_the_name_of_its_token() {
     cluster.shutdown().await;
 }
 
-/// Passes requests on to `upstream` without their header `upgrade`, as nginx does by default.
+/// Forwards requests to `upstream` without their `upgrade` header, as nginx does by default.
 async fn proxy(listener: TcpListener, upstream: String) {
     let mut connections = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {

@@ -13,7 +13,7 @@ use crate::faulty::{
 
 const VALUE_BYTES: usize = 200_000;
 
-/// Writes new keys until one is refused. Returns their number.
+/// Writes new keys until a write is refused. Returns the number of keys that were written.
 async fn fill(nodes: &[Node]) -> u32 {
     let mut count = 0;
     while write(nodes, count, value(VALUE_BYTES)).await {
@@ -97,7 +97,8 @@ async fn a_cluster_whose_disks_are_all_full_takes_deletes_and_recovers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_continue_without_one_full_replica_which_catches_up_after_deletes() {
     let machines = [Machine::large(), Machine::large(), Machine::with_disk(20)];
-    // With few partitions, each must shrink: also one whose primary still has the missed entries in its log.
+    // With so few partitions, every partition must shrink, including one whose primary still has
+    // the missed entries in its log.
     let nodes = cluster(&machines, |options| options.partitions(2)).await;
     for key in 0..100 {
         let is_written = async || write(&nodes, key, value(VALUE_BYTES)).await;
@@ -146,7 +147,8 @@ async fn writes_do_not_wait_for_a_compaction() {
     shutdown(nodes).await;
 }
 
-/// Lets the call behind `gate` hang on the third of three nodes, which must name it as `call`.
+/// Makes the call behind `gate` hang on the third of three nodes, which must report it under the
+/// name `call`.
 async fn hang(gate: impl Fn(&Machine) -> &Gate, call: &str) {
     let mut nodes = cluster(&[Machine::large(), Machine::large()], |options| options).await;
     // With one worker, a call that hung on the runtime would stop all tasks of the node.

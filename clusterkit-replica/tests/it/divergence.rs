@@ -1,4 +1,4 @@
-//! Applications whose replicas diverge, and right ones whose answers differ.
+//! Applications whose replicas diverge, and correct applications whose answers differ.
 
 use std::assert_matches;
 use std::collections::{BTreeSet, HashSet};
@@ -76,7 +76,8 @@ impl State for Vouchers {
 
 type Cluster = ApplicationCluster<Replica<InMemory<Vouchers>>>;
 
-/// Starts three nodes with 1,000 vouchers, too many for a hash of the state after every write in production.
+/// Starts three nodes with 1,000 vouchers. That state is too large to be hashed after every write
+/// in production.
 async fn start(checks_every_write: bool) -> (Cluster, Client) {
     let start = move |_, options: Options| {
         let options = options.partitions(1).profile(Profile::Lan);

@@ -1,4 +1,5 @@
-//! A store that reports the error of its database through `Store::failure`, and returns made-up values.
+//! A store that reports the error of its database through `Store::failure`, and returns made-up
+//! values.
 
 use std::sync::{Arc, Mutex};
 

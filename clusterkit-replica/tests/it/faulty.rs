@@ -1,4 +1,5 @@
-//! A key-value node on real sockets and files, whose disk can fill up or hang, and whose store can hang.
+//! A key-value node on real sockets and files, whose disk can fill up or hang, and whose store can
+//! hang.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -59,17 +60,18 @@ impl Gate {
     }
 }
 
-/// What a node keeps over a restart, and its faults.
+/// The data that a node keeps across a restart, and the faults that are injected into it.
 #[derive(Debug)]
 pub(crate) struct Machine {
     pub(crate) directory: TempDir,
     capacity: AtomicU64,
-    /// Where the last written byte of an `OnDisk` store ends. redb doubles the length of its file, and the rest is a hole.
+    /// Where the last written byte of an `OnDisk` store ends. redb doubles the length of its file,
+    /// and the rest is a hole.
     store_end: AtomicU64,
-    /// How often the node has asked for the available space.
+    /// How many times the node has measured the available space.
     pub(crate) space_measurements: AtomicU64,
     pub(crate) wal_fsync: Gate,
-    /// Holds up the fsyncs of a compacted file, until it replaces the WAL.
+    /// Blocks the fsyncs of a compacted file, as long as that file has not replaced the WAL.
     pub(crate) compaction_fsync: Gate,
     pub(crate) apply: Gate,
     pub(crate) restore: Gate,
@@ -317,7 +319,8 @@ impl Store for Faulty {
     }
 }
 
-/// Returns the options of the node `number`, which joins `seed`. A loaded machine does not mark it down.
+/// Returns the options of the node `number`, which joins `seed`. The timeouts are long, so that the
+/// node is not marked down on a loaded machine.
 pub(crate) fn options(number: usize, seed: Option<&Node>) -> Options {
     let options = Options::new(format!("node-{number}"), "127.0.0.1:0")
         .profile(Profile::Wan)
@@ -400,7 +403,7 @@ pub(crate) async fn read(nodes: &[Node], key: u32) -> Option<usize> {
     length
 }
 
-/// Returns the reason for which the cluster, as `viewer` knows it, counts `node` as unhealthy.
+/// Returns the reason why `node` is unhealthy, according to the cluster state on `viewer`.
 pub(crate) fn unhealthy(viewer: &Node, node: &Node) -> Option<String> {
     let view = viewer.cluster().log_view();
     let record = view.state.node_by_id(node.cluster().node_id().as_str())?;

@@ -58,7 +58,7 @@ async fn a_cursor_survives_a_failover_and_a_restart_of_all_nodes() {
     let mut written = write(&cluster, 3).await;
     let other = cluster.application(killed % 3 + 1);
     let cursor: Cursor = feed.cursor().to_string().parse().unwrap();
-    // They keep the store of the killed node open.
+    // These handles would keep the store of the killed node open.
     drop((feed, node));
     let mut feed = other.feed(cursor.clone()).await.unwrap();
     assert_eq!(read(&mut feed, 12).await, written);
@@ -93,12 +93,13 @@ async fn the_history_moves_with_its_partition_and_is_read_on_a_node_without_repl
     .await;
     let node = cluster.application(1).clone();
     let mut feed = node.feed(node.cursor().await.unwrap()).await.unwrap();
-    // More than the log retains, and than the first page of a history has.
+    // These are more writes than the log retains, and more than fit into the first page of a
+    // history.
     let written = write(&cluster, 1_500).await;
     cluster.add().await.unwrap();
     drain(&cluster, 1).await;
     assert_eq!(read(&mut feed, 6_000).await, written);
-    // This subscriber waits for the other node.
+    // This subscriber waits for changes from the new node.
     let (seen, written) = tokio::join!(read(&mut feed, 8), write(&cluster, 2));
     assert_eq!(seen, written);
     cluster.shutdown().await;
@@ -124,7 +125,8 @@ async fn an_expired_cursor_is_refused_and_a_read_gives_a_position_to_continue_at
     let mut cursor = Cursor::default();
     cursor.set(P, position);
     drop((slow, node));
-    // The changes of other partitions have left the history by then, but this one has none.
+    // After the compaction, the changes of other partitions have left the history. This partition
+    // has no changes after the cursor.
     compact(&cluster).await;
     restart_all(&mut cluster).await;
     let node = cluster.application(1);
@@ -225,7 +227,8 @@ async fn short_bookmarks_survive_a_crash_and_move_with_the_partitions() {
     cluster.add().await.unwrap();
     drain(&cluster, 1).await;
     for (bookmark, cursor) in &bookmarks {
-        // The drained node is no holder any more, and is not asked.
+        // The drained node is no longer one of the nodes that hold the data of the bookmarks, so it
+        // is not asked.
         let resolve = || cluster.application(2).resolve_bookmark(bookmark);
         until("the base has moved", async || resolve().await.is_ok()).await;
         assert_eq!(resolve().await.unwrap(), *cursor);

@@ -93,7 +93,7 @@ async fn a_repetition_gets_the_first_answer_from_a_store_on_disk() {
     check_repetitions(async |options| OnDisk::<Tally>::open(&options).await.unwrap()).await;
 }
 
-/// It keeps every operation at once, so no start computes an answer again.
+/// This store persists every operation immediately, so a restart never recomputes an answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repetition_gets_the_first_answer_from_a_durable_store_of_the_application() {
     let open = async |options: Options| {

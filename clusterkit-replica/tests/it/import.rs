@@ -48,7 +48,7 @@ impl DiskState for Texts {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_moves_from_memory_to_disk_and_to_more_partitions() {
-    // They fill two pages.
+    // These records fill two pages.
     let records = ["a", "b", "c", "d", "e"].map(|key| (key.to_owned(), key.repeat(300_000)));
     let start =
         |_, options: Options| Replica::start(options.partitions(1), InMemory::<Texts>::default());

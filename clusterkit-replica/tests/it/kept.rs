@@ -1,4 +1,5 @@
-//! A durable store: one that keeps its own data over a restart, and says so in `Store::kept`.
+//! A durable store: one that keeps its own data across a restart, and reports that in
+//! `Store::kept`.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Count {
     operations: u32,
-    /// Those that this process has applied.
+    /// The number of operations that this process has applied.
     #[serde(skip)]
     applied: u32,
 }
@@ -57,13 +58,14 @@ async fn write(node: &Node, count: u32, bytes: usize) {
     }
 }
 
-/// Waits until the WAL has fewer than `bytes`.
+/// Waits until the WAL is smaller than `bytes`.
 pub(crate) async fn until_compacted(directory: &Path, bytes: u64) {
     let size = || fs::metadata(directory.join("replica.log")).unwrap().len();
     until("the WAL is compacted", async || size() < bytes).await;
 }
 
-/// Stops `node`, and returns the number of all operations, and of those that its process has applied.
+/// Stops `node`. Returns the total number of operations, and the number that its process has
+/// applied.
 async fn count(node: Node) -> (u32, u32) {
     let fresh = Fresh::Within(Duration::ZERO);
     let count = node
@@ -75,7 +77,8 @@ async fn count(node: Node) -> (u32, u32) {
 
 #[tokio::test]
 async fn after_a_restart_a_store_gets_only_what_it_has_not_kept() {
-    // The second WAL is compacted to a position of the store. For the third one, the store is too far behind.
+    // In the second case, the WAL is compacted up to a position that the store has kept. In the
+    // third case, the store is too far behind for that.
     for (writes, bytes, every, again) in [(12, 1, 5, 3), (900, 10_000, 3, 1), (900, 10_000, 449, 3)]
     {
         let directory = tempfile::tempdir().unwrap();
@@ -109,7 +112,7 @@ async fn a_store_and_a_wal_that_do_not_match_are_refused_and_left_unchanged() {
             ".101 of partition 0, but replica.log is missing",
         ),
     ] {
-        // A supervisor tries again.
+        // The start is attempted twice, as a supervisor would retry it.
         for _ in 0..2 {
             let refused = Replica::start(options("node-1", data), store(files, 1)).await;
             let refused = describe(&refused.unwrap_err());

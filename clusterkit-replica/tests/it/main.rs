@@ -1,4 +1,5 @@
-//! Tests of replicated partitions: whole clusters on real sockets. The tests of `sim-lab` simulate them under faults.
+//! Tests of replicated partitions: whole clusters on real sockets. The tests in `tests/sim`
+//! simulate such clusters under faults.
 #![allow(
     clippy::unwrap_used,
     reason = "helpers of tests are tests; clippy exempts only the test functions themselves"

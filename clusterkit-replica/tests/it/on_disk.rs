@@ -31,7 +31,7 @@ enum Op {
     PutAndPanic(String),
     /// Does not read the value.
     Delete(String),
-    /// Not deterministic: for a single node.
+    /// This operation is not deterministic, so it is only for a single node.
     NameThread,
 }
 
@@ -292,7 +292,7 @@ async fn a_damaged_replica_is_never_read_and_is_fetched_again() {
             all[0].replicas.len() == 2 && all[0].differing().is_empty()
         })
         .await;
-        // Otherwise the next start would find the next damage by itself.
+        // Without this wait, the next start would find the next damage by itself.
         let list = machines[1].directory.path().join("replica.repairs");
         until("the repair is recorded", async || !list.exists()).await;
     }
@@ -343,7 +343,7 @@ async fn damage_is_known_after_a_restart_until_it_is_gone() {
     node.shutdown().await;
     drop(node);
 
-    // It may never be ready.
+    // The node may never become ready, so the test does not wait for that.
     let options = options(1, None).partitions(1).directory(machine.disk());
     let store = OnDisk::<Blobs>::open(&options).await.unwrap();
     let node = Replica::start(options, store).await.unwrap();
@@ -389,7 +389,7 @@ async fn deleting_frees_space_on_a_full_disk() {
     let node = start(&machine, 1, None).await;
     let full = size();
     machine.fill_disk_except(2 << 20);
-    // That takes the space of the WAL too.
+    // The full disk causes a WAL compaction. The test then takes the space that this has freed too.
     until("the WAL is compacted", async || {
         machine.wal_bytes() < 1 << 20
     })
@@ -415,7 +415,7 @@ async fn deleting_frees_space_on_a_full_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_burst_of_large_values_is_refused_before_the_store_runs_out_of_space() {
-    // As a real one, this disk counts only the written pages of a file.
+    // Like a real disk, this disk counts only the written pages of a file.
     let disk = SimDisk::new("disk", Rng::new(1));
     disk.allow_ballast();
     disk.full(Some(32 << 20));
@@ -426,7 +426,7 @@ async fn a_burst_of_large_values_is_refused_before_the_store_runs_out_of_space()
     let fill = async |client: u32| {
         let partition = PartitionId(client % 8);
         for number in 0.. {
-            // Just above a power of two.
+            // The size of the value is just above a power of two.
             match node
                 .write(partition, put(&format!("{client}-{number}"), 530_000))
                 .await
@@ -491,12 +491,13 @@ async fn a_disk_that_fills_at_once_has_room_for_the_write_buffer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_status_shows_the_ballast_that_an_idle_node_has_spent() {
-    // The last write causes a few measurements, and the watchdog the others. By then the flush thread sleeps, so the
-    // compaction spends the ballast.
+    // The last write causes a few measurements of the free space, and the watchdog causes the rest.
+    // By then the flush thread sleeps, so it is the compaction that spends the ballast.
     fill_the_disk_of_a_buffer(5).await;
 }
 
-/// Fills the disk of a node with 12 MB in its write buffer, once it has measured the space so often after the last write.
+/// Fills the disk of a node that has 12 MB in its write buffer, once the node has measured the free
+/// space `idle_measurements` times after the last write.
 async fn fill_the_disk_of_a_buffer(idle_measurements: u64) {
     let machine = Machine::large();
     let node = start_with(options(1, None).directory(machine.disk())).await;
@@ -519,7 +520,7 @@ async fn fill_the_disk_of_a_buffer(idle_measurements: u64) {
     until("the status names the disk", async || {
         let findings = node.cluster().status().findings;
         findings.iter().any(|finding| {
-            // Four times the eight files.
+            // The amount is four times the size of the eight ballast files.
             let names_amount = |advice: &str| advice.contains("until 128 MiB are available");
             finding.cause.contains("the disk has filled up")
                 && finding.advice.as_deref().is_some_and(names_amount)
@@ -544,7 +545,7 @@ async fn no_limit_holds_back_the_data_of_a_node_that_is_being_stopped() {
             .ephemeral(true)
             .directory(machines[number - 1].disk())
     };
-    // At the limit, the move would take twice as long as the node waits.
+    // At the rate limit for moves, the move would take twice as long as the node waits.
     let one = start_with(ephemeral(1).leave_timeout(LIMIT / 3)).await;
     for key in 0..60 {
         one.write(P, put(&key.to_string(), 1_000_000))

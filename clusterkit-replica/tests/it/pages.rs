@@ -16,7 +16,8 @@ use tokio::runtime::Builder;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Keeps each text twice. A snapshot has one page for each of them. The text `block` waits twice at the barrier.
+/// Stores each text doubled. A snapshot has one page for each text. Applying the text `block` waits
+/// twice at the barrier.
 #[derive(Default)]
 struct Texts(
     Mutex<BTreeMap<PartitionId, Vec<String>>>,
@@ -155,8 +156,8 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     node.shutdown().await;
 }
 
-/// Sends `each` writes of 800,000 bytes to each of `partitions` while the store hangs. Returns how many of
-/// them get no write budget.
+/// Sends `each` writes of 800,000 bytes to each of `partitions` while the store hangs. Returns how
+/// many of them get no write budget.
 fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Texts>)) -> usize {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
     let own = runtime();

@@ -35,7 +35,7 @@ async fn a_node_that_returns_after_its_eviction_deletes_the_partitions_that_move
     })
     .await;
 
-    // With a fifth node, it gets fewer partitions than it had.
+    // A fifth node joins, so that the evicted node gets back fewer partitions than it had.
     let machine = &machines[3];
     for (number, machine) in [(5, Machine::large()), (4, Arc::clone(machine))] {
         nodes.push(machine.start(adjust(options(number, nodes.first()))).await);
@@ -66,7 +66,8 @@ async fn a_node_that_returns_after_its_eviction_deletes_the_partitions_that_move
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unresponsive_peer_does_not_take_the_write_budget_of_other_partitions() {
     let machines = [(); 3].map(|()| Machine::large());
-    // No partition can commit without one of its replicas. With this strategy, the primaries of a node use both peers.
+    // No partition can commit while one of its replicas is missing. With this strategy, the
+    // primaries of a node use both peers.
     let adjust = |base: Options| {
         let options = base.partitions(96).replication_factor(2).min_in_sync(2);
         options.strategy(Arc::new(Rendezvous::new()))
@@ -85,7 +86,7 @@ async fn an_unresponsive_peer_does_not_take_the_write_budget_of_other_partitions
     let stalled = primaries(true);
     let others = primaries(false);
     machines[2].wal_fsync.set_closed(true);
-    // Eight of these operations leave less than 1 MiB of a budget.
+    // Eight of these operations leave less than 1 MiB of a write budget.
     let mut in_flight = 0;
     until("the budget is taken", async || {
         let op = (0, value((8 << 20) - 1_000));

@@ -40,7 +40,7 @@ async fn start(id: usize, seed: Option<&Node>, directory: &Path) -> Node {
     node
 }
 
-/// Calls `request` for one node after the other until it succeeds.
+/// Calls `request` on one node after another until it succeeds.
 async fn any<N, T>(nodes: &[N], request: impl AsyncFn(&N) -> Result<T, Error>) -> T {
     let asking = async {
         let mut pace = tokio::time::interval(Duration::from_millis(2));
@@ -72,7 +72,7 @@ async fn a_planned_stop_loses_nothing_that_only_the_primary_has_acknowledged() {
         });
         assert_eq!(written.await.answer, None);
     }
-    // The last write is a moment old.
+    // The node stops just after the last write.
     nodes.remove(0).shutdown().await;
     for number in 0..NAMES {
         let partition = nodes[0].partition(&number.to_be_bytes());
@@ -201,7 +201,7 @@ async fn a_compacted_write_of_a_lone_primary_is_set_aside_after_a_takeover() {
     let follower = members.find(|member| *member != primary).unwrap();
 
     nodes[follower].shutdown().await;
-    // It is too long for the tail of the log that a start keeps.
+    // This text is too long for the tail of the log that a node keeps when it starts.
     let text = "x".repeat(100_000);
     any(&nodes, async |node| {
         node.write_with(partition, text.clone(), Ack::Primary).await

@@ -26,7 +26,8 @@ fn start(example: &str) -> Fleet {
     })
 }
 
-/// Writes new notes through `address` without a pause, and adds the names of the acknowledged ones to `written`.
+/// Writes new notes through `address` without a pause, and adds the names of the acknowledged ones
+/// to `written`.
 async fn write_notes(address: String, name: String, written: &RefCell<Vec<String>>) {
     let client = HttpClient::default();
     let mut tries = tokio::time::interval(Duration::from_millis(20));
@@ -99,7 +100,7 @@ fn runs(fleet: &Fleet) -> [usize; JOBS] {
     runs
 }
 
-/// Waits until every job has run so many `times` more.
+/// Waits until every job has run `times` more times.
 async fn jobs_go_on(fleet: &Fleet, times: usize) {
     let wanted = runs(fleet).map(|before| before + times);
     let going_on = async {
@@ -125,11 +126,11 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
         assert_eq!(fleet.send(job % NODES, &add).await.0, 200);
     }
     let settled = HttpRequest::get("/v1/settled");
-    // Each of them moves the primaries of a node to the others, and then back.
+    // Each handover moves the primaries of a node to the other nodes, and then back.
     let handovers = std::env::var("HANDOVERS")
         .map_or_else(|_| repetitions(2, 4), |count| count.parse().unwrap());
     for round in 0..handovers {
-        // Otherwise the partitions move faster than their jobs begin.
+        // Without this wait, the partitions would move faster than their jobs start.
         jobs_go_on(&fleet, 1).await;
         let node = round % NODES;
         let path = format!("/v1/nodes/node-{node}");
@@ -158,13 +159,13 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
         std::env::var("KILLS").map_or_else(|_| repetitions(1, 3), |kills| kills.parse().unwrap());
     for round in 0..2 * kills {
         let node = round % NODES;
-        // The jobs of a partition go on while two of its copies are complete.
+        // The jobs of a partition keep running while two of its replicas are in sync.
         assert_eq!(fleet.send(node, &settled).await.0, 200);
         match round % 2 {
             0 => fleet.stop(node),
             _ => fleet.kill(node),
         }
-        // The others go on with all jobs.
+        // The other nodes continue all jobs.
         jobs_go_on(&fleet, 5).await;
         fleet.run(node);
     }
@@ -207,7 +208,8 @@ async fn every_queue_is_handled_in_its_order_while_nodes_fail() {
         let handled = handled();
         let numbers = handled.lines().filter_map(|line| line.strip_prefix(&name));
         let mut numbers: Vec<usize> = numbers.map(|number| number.parse().unwrap()).collect();
-        // A message that was cut off by a failure, or whose answer was lost, may come twice.
+        // A message may be delivered twice if a failure interrupted its handling, or if the
+        // response was lost.
         numbers.dedup();
         assert_eq!(numbers, (0..messages).collect::<Vec<_>>(), "queue {queue}");
     }
@@ -265,7 +267,7 @@ async fn a_seat_that_is_not_paid_goes_to_one_who_waits() {
     assert_eq!(fleet.send(2, &put("2", "Cid")).await.0, 200);
     let waiting = HttpRequest::post("/events/gala/waiting").body("Bob");
     assert_eq!(fleet.send(1, &waiting).await.0, 200);
-    // The node that has the reservation may fail. Another one ends it.
+    // The node that has the reservation may fail. Another node then ends the reservation.
     fleet.kill(0);
     let called = async {
         let mut looks = tokio::time::interval(Duration::from_millis(50));

@@ -22,9 +22,9 @@ const POISON: &str = "poison";
 /// Counts operations. Its data outlives a node, as that of a database does.
 #[derive(Default)]
 struct Database {
-    /// The number of operations of each partition, and the last one.
+    /// For each partition, the number of operations and the position of the last one.
     counts: Mutex<BTreeMap<PartitionId, (u32, Position)>>,
-    /// Whether it is durable, and applies a batch in one transaction.
+    /// Whether the database is durable, and applies a batch in one transaction.
     is_durable: bool,
     is_repaired: AtomicBool,
     /// Held to make the next batch wait.
@@ -127,7 +127,8 @@ async fn start(
     node
 }
 
-/// Writes the poison between operations that are too large for the tail of the log, mostly in one batch. Returns its position.
+/// Writes the poison between operations that are too large for the tail of the log, mostly in one
+/// batch. Returns its position.
 async fn poison(node: &Replica<Counter>, database: &Database) -> Position {
     let first = node.write(SICK, String::new()).await.unwrap().position;
     let large = "x".repeat(100_000);

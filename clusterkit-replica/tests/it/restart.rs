@@ -105,7 +105,7 @@ async fn the_wal_does_not_grow_when_records_are_replaced() {
     node.shutdown().await;
 }
 
-/// An operation of another type, as after a change of the application.
+/// A state whose operations have another type, as after a change of the application.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Changed;
 

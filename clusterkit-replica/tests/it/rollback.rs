@@ -65,7 +65,7 @@ impl DiskState for Bank {
     }
 }
 
-/// Makes two transfers in `partition`, between all kinds of failures.
+/// Makes two successful transfers in `partition`, among transfers that fail in every way.
 async fn transfer<S: Store<Op = Transfer, Answer = TypedAnswer>>(
     cluster: &Cluster<S>,
     partition: PartitionId,
@@ -92,7 +92,8 @@ async fn check_rollback<S: Store<Op = Transfer, Answer = TypedAnswer>>(
     cluster: Cluster<S>,
     counts: impl Fn(&S::View) -> [u8; 2],
 ) {
-    // Only the first partitions are rebuilt from the WAL.
+    // Only the first partitions are rebuilt from the WAL. After a few rebuilds, all partitions get
+    // a savepoint.
     for partition in (0..4).map(PartitionId) {
         transfer(&cluster, partition).await;
         for node in nodes(&cluster) {

@@ -17,7 +17,8 @@ use crate::tally::{
 type Disk = OnDisk<Tally>;
 type Memory = InMemory<Tally>;
 
-/// Starts the default state on disk, and if it `has_all`, a second one on disk and one in memory.
+/// Starts the default state on disk. With `has_all`, also starts a second state on disk and a third
+/// in memory.
 async fn start(options: Options, has_all: bool) -> Result<Replica<Disk>, Error> {
     let store = Disk::open(&options).await?;
     if !has_all {
@@ -59,7 +60,7 @@ async fn expect_equal_replicas(cluster: &Cluster<Disk>) {
 async fn states_on_disk_and_in_memory_survive_restarts_moves_and_a_restore() {
     let mut old = cluster(3, |_, options| start(options, true)).await;
     assert_eq!(add_to_all(&old).await, [1, 10, 100]);
-    // The last operations of the stores on disk leave the log.
+    // These writes push the last operations of the on-disk stores out of the log.
     for _ in 0..3 {
         let pad = Op::Pad(vec![0; 100_000].into());
         let pad =
@@ -131,7 +132,8 @@ async fn a_state_is_adopted_by_a_rolling_upgrade_and_a_node_without_it_drops_not
     assert_eq!(add_to_all(&cluster).await, [2, 10, 100]);
     expect_equal_replicas(&cluster).await;
 
-    // First the WAL has the operations of the states, and then only their snapshots.
+    // In the first round, the WAL has the operations of the states. In the second, it has only
+    // their snapshots.
     for _ in 0..2 {
         cluster.stop(3).await;
         has_all[3].store(false, Ordering::SeqCst);

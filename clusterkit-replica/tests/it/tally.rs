@@ -66,7 +66,7 @@ pub(crate) async fn tally<S: TallyStore>(node: &Replica<S>) -> Result<Tally, Err
         .await
 }
 
-/// Returns the number of the primary of [`P`].
+/// Returns the node number of the primary of [`P`].
 pub(crate) async fn primary<S: Store>(cluster: &Cluster<S>) -> usize {
     let node = cluster.running().next().unwrap();
     let mut keys = (0_u32..).map(u32::to_be_bytes);
@@ -75,7 +75,8 @@ pub(crate) async fn primary<S: Store>(cluster: &Cluster<S>) -> usize {
         .await
 }
 
-/// Writes to the default state of another partition than [`P`], until every node has compacted its WAL.
+/// Writes to the default state of another partition than [`P`], until every node has compacted its
+/// WAL.
 pub(crate) async fn compact<S: TallyStore>(cluster: &Cluster<S>) {
     let padding = Bytes::from(vec![0; 1 << 20]);
     let mut written = 0.0;

@@ -10,7 +10,7 @@ use crate::tally::{
     Cluster, Op, P, Tally, TallyStore, ask, cluster, metric, primary, restart_all, tally,
 };
 
-/// Waits until the alarm is off, and returns how often it has rung.
+/// Waits until the alarm is no longer set, and returns how many times it has rung.
 async fn rings<S: TallyStore>(cluster: &Cluster<S>) -> usize {
     let read = async || ask(cluster, tally).await.unwrap();
     until("the alarm rings", async || read().await.alarm.is_none()).await;
@@ -78,7 +78,7 @@ async fn a_timer_on_disk_fires_once_and_never_early() {
     check_timers(cluster(3, start).await).await;
 }
 
-/// The times of its operations. It always asks for the same one.
+/// Records the times of its operations. It always requests the same timer.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Stuck(Vec<UnixMillis>);
 

@@ -162,7 +162,8 @@ async fn check_applied_once<S: TallyStore, F>(
     sums.sort_unstable();
     assert!(sums.iter().copied().eq(1..=sums.len() as u64), "{sums:?}");
     assert_eq!(call.read(&Sum(())).await, Ok(sums.len() as u64));
-    // Any number of commands may have overtaken one that waited for a retry. Only the next command says that it has ended.
+    // Any number of commands may have overtaken a command that waited for a retry. Only the
+    // client's next command tells the primary that the retried command has ended.
     assert_eq!(call.write(&Add(1)).await, Ok(sums.len() as u64 + 1));
     for node in nodes(&cluster) {
         until("the node remembers at most one command", async || {
@@ -441,7 +442,7 @@ async fn a_slow_partition_and_large_answers_delay_no_other_call() {
     gate.set_closed(true);
     let mut waiting = Box::pin(slow.read(&Slow(())));
     assert!((&mut waiting).now_or_never().is_none());
-    // Together they exceed what a connection holds.
+    // Together, these answers exceed what a connection buffers.
     let large = join_all((0..12).map(|_| other.read(&Zeros(8 << 20))));
     let (large, sum) = tokio::join!(large, other.write(&Add(1)));
     assert_eq!(sum, Ok(2));
@@ -584,7 +585,8 @@ async fn a_command_that_another_build_cannot_read_stays_out_of_the_log() {
         }
     };
     let cluster = cluster(2, start).await;
-    // The retries end by their number: the outcome of an attempt that a deadline interrupts is unknown.
+    // The retries are limited by their number, because the outcome of an attempt that a deadline
+    // interrupts is unknown.
     let retry = ExponentialBackoff {
         attempts_max: 8,
         ..ExponentialBackoff::default()

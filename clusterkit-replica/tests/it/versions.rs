@@ -70,7 +70,7 @@ struct Tipped {
     notes: BTreeMap<u64, Sparse>,
 }
 
-/// serde cannot read an empty one back.
+/// A state that serde cannot deserialize if `tags` is empty.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Sparse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -181,7 +181,8 @@ async fn alarm(node: &ClusterKit, kind: AlarmKind) -> String {
     .await
 }
 
-/// Stops `node`, and leaves its WAL as a crash would, once that has the results of its last write.
+/// Stops `node`, and leaves its WAL as a crash would, once the WAL has the results of the last
+/// write.
 pub(crate) async fn crash<T: State>(node: Node<T>, directory: &Path) {
     let path = directory.join("replica.log");
     let wal = eventually(async || {

@@ -1,7 +1,7 @@
-//! Your own program under faults: a scheduler that must never run one job on two nodes at once.
+//! Your own application under faults: a scheduler that must never run one job on two nodes at once.
 //!
-//! `cargo run --release -p clusterkit-sim --example failover` runs it with a hundred seeds. Then it
-//! shows that the same program without ownership tokens breaks its promise.
+//! `cargo run --release -p clusterkit-sim --example failover` runs the scheduler with a hundred
+//! seeds. Then it shows that the same scheduler without ownership tokens breaks this guarantee.
 
 #![allow(clippy::print_stdout, reason = "a program that shows what it found")]
 

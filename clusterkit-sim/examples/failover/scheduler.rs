@@ -1,5 +1,5 @@
-//! A program that must never run one job on two nodes at once. Each partition is a job. The primary
-//! of the partition runs it step by step.
+//! An application that must never run one job on two nodes at once. Each partition is a job. The
+//! primary of the partition runs it step by step.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +26,7 @@ pub(crate) enum Ownership {
     Topology,
 }
 
-/// The program, with the facts that an observer of all nodes records.
+/// The application, with the facts that an observer of all nodes records.
 #[derive(Debug)]
 pub(crate) struct Scheduler {
     ownership: Ownership,
@@ -50,7 +50,7 @@ struct Step {
 }
 
 impl Scheduler {
-    /// Returns the program without any steps.
+    /// Returns a scheduler that has not recorded any steps.
     #[must_use]
     pub(crate) fn new(ownership: Ownership) -> Self {
         Self {
@@ -68,7 +68,7 @@ impl Scheduler {
         let seen = Arc::clone(&self.seen);
         let observer = process.observer();
         Hooks::new().on_partition_change(move |change| {
-            // Here a real program would load the state of the job, if it does not have it.
+            // Here a real application would load the state of the job, if it does not have it.
             lock(&seen).hand_over(&change, observer.true_time());
             async { Ok(()) }
         })

@@ -1,6 +1,7 @@
-//! [`History`]: the requests of clients and their responses, for custom data and for the key-value service.
+//! [`History`]: the requests of clients and their responses, for custom data and for the key-value
+//! service.
 //!
-//! A run records it. Afterwards `linear` and `records` check it.
+//! A run records the history. Afterwards the checkers `linear` and `records` check it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -39,9 +40,10 @@ impl fmt::Display for Value {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(clippy::exhaustive_structs, reason = "both services have just these")]
 pub struct WriteVersion {
-    /// In the key-value service the epoch before the dot, 0 for custom data.
+    /// For the key-value service, the epoch before the dot of a version. For custom data, 0.
     pub epoch: u64,
-    /// In the key-value service the number after the dot, for custom data the log index.
+    /// For the key-value service, the number after the dot of a version. For custom data, the log
+    /// index.
     pub number: u64,
 }
 
@@ -66,9 +68,10 @@ impl fmt::Display for WriteVersion {
 pub enum ClientCall {
     /// Reads the key.
     Read {
-        /// Whether the read must be linearizable. This is guaranteed for custom data read behind a read barrier, and by
-        /// the key-value service while the responding node is the primary. Any other read may be stale: its result must
-        /// have been true at some time before the response.
+        /// Whether the read must be linearizable. This is guaranteed for custom data read behind a
+        /// read barrier, and by the key-value service while the responding node is the primary. Any
+        /// other read may be stale: its result must have been true at some time before the
+        /// response.
         fresh: bool,
     },
     /// Writes the value without a condition.
@@ -215,7 +218,7 @@ impl ClientOperation {
         }
     }
 
-    /// Returns true if the response must not be older than the call.
+    /// Returns true if the response must not show a state from before the call.
     pub(super) const fn is_fresh(&self) -> bool {
         !matches!(self.call, ClientCall::Read { fresh: false })
     }
@@ -228,9 +231,9 @@ pub struct CallTicket(usize);
 /// The operations of all clients on all keys.
 ///
 /// # Ordering
-/// Times are virtual time. Events at the same time happened in the order of recording. In a simulation that runs its
-/// hosts in turns, the shortest message delay must not be shorter than a turn. Otherwise an effect would be recorded
-/// before its cause.
+/// Times are virtual time. Events at the same time happened in the order of recording. In a
+/// simulation that runs its hosts in turns, the shortest message delay must not be shorter than a
+/// turn. Otherwise an effect would be recorded before its cause.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     operations: Vec<ClientOperation>,
@@ -270,7 +273,8 @@ impl History {
         CallTicket(number)
     }
 
-    /// Records the outcome of the operation `ticket`. Later outcomes of the same operation are ignored.
+    /// Records the outcome of the operation `ticket`. Later outcomes of the same operation are
+    /// ignored.
     pub fn ended(&mut self, ticket: CallTicket, at: Duration, outcome: Outcome) {
         self.recorded += 1;
         let Some(operation) = self.operations.get_mut(ticket.0) else {
@@ -283,8 +287,9 @@ impl History {
         }
     }
 
-    /// Lets the operations for which `is_excused` holds prove nothing: a write may have been lost, and a read may have
-    /// seen such a write.
+    /// Weakens the completed operations for which `is_excused` holds, so that they cannot cause a
+    /// violation. A write gets an unknown outcome, because it may have been lost. A read counts as
+    /// failed, because it may have seen such a write.
     #[doc(hidden)]
     pub fn excuse(&mut self, is_excused: impl Fn(&ClientOperation) -> bool) {
         for operation in &mut self.operations {

@@ -2,14 +2,14 @@
 //!
 //! `clusterkit` documents these guarantees:
 //!
-//! - Within one process, the calls about one partition follow the order of the Raft log and never overlap. The same
-//!   holds for the calls about nodes and the cluster.
-//! - A process does not redeliver an event that its hooks have handled, except a request to this node for which the
-//!   hook did not return `Ok`.
+//! - Within one process, the calls about one partition follow the order of the Raft log and never
+//!   overlap. The same holds for the calls about nodes and the cluster.
+//! - A process does not redeliver an event that its hooks have handled, except a request to this
+//!   node for which the hook did not return `Ok`.
 //! - A process resumes after the cursor that it found on its disk.
 //! - The hook for a rejoin returns before later events that concern this rejoin are delivered.
-//! - Every member eventually receives every event, except requests to this node whose stage was already over, and
-//!   events that it was notified of having missed.
+//! - Every member eventually receives every event, except requests to this node whose stage was
+//!   already over, and events that it was notified of having missed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -68,7 +68,7 @@ impl HookEvent {
         Self::of_others(event).into_iter().chain(changes).collect()
     }
 
-    /// Returns the cleanups that a node may derive from `event`, if that is its rejoin.
+    /// If `event` is the rejoin of a node, returns the cleanups that the node may derive from it.
     fn stale_cleanups(event: &Event) -> Vec<Self> {
         let EventKind::NodeRejoined(rejoined) = &event.kind else {
             return Vec::new();
@@ -122,12 +122,13 @@ impl HookEvent {
 pub enum CallEnd {
     /// The hook returned `Ok`.
     Ok,
-    /// The hook returned `Ok`, and the application reports the result later. If its work fails, the hook is called
-    /// again.
+    /// The hook returned `Ok`, and the application reports the result later. If its work fails, the
+    /// hook is called again.
     Later,
     /// The hook returned an error or panicked.
     Failed,
-    /// The future of the hook was dropped because it timed out, or because its stage or process ended.
+    /// The future of the hook was dropped because it timed out, or because its stage or process
+    /// ended.
     Dropped,
 }
 
@@ -157,9 +158,9 @@ pub struct HookedProcess {
     pub lives: bool,
 }
 
-/// Checks the hook calls of `processes`, which are in the order in which they ran on each node. `committed` holds, in
-/// order, every event since the first cursor. A process that still runs must have received everything up to `until`.
-/// `now` is the end of the run.
+/// Checks the hook calls of `processes`, which are in the order in which they ran on each node.
+/// `committed` holds, in order, every event since the first cursor. A process that still runs must
+/// have received everything up to `until`. `now` is the end of the run.
 ///
 /// # Errors
 /// - `hook-uncommitted`: a hook received an event that is not in the Raft log.
@@ -244,7 +245,7 @@ struct Log<'a> {
     by_told: HashMap<HookEvent, Vec<Place>>,
     rejoins: Vec<Place>,
     last_of_partition: BTreeMap<PartitionId, Place>,
-    /// The last time that a node left or came back.
+    /// The position of the last event in which each node left or rejoined.
     last_of_node: BTreeMap<RaftId, Place>,
 }
 
@@ -318,8 +319,8 @@ impl<'a> Log<'a> {
         found.or_else(other).unwrap_or_default()
     }
 
-    /// Returns true if `node` need not receive the request at `place`, because its stage ended
-    /// earlier.
+    /// Returns true if `node` need not receive the request at `place`, because the request's stage
+    /// ended before it was delivered.
     fn is_overtaken(&self, node: RaftId, place: Place, told: HookEvent) -> bool {
         let of_partition = told
             .partition()
@@ -352,7 +353,8 @@ impl<'a> Log<'a> {
     }
 }
 
-/// The previous call of the same lane.
+/// The previous call of the same lane. Each partition is a lane, and one more lane is for the nodes
+/// and the cluster.
 #[derive(Clone, Copy)]
 struct Last {
     place: Place,
@@ -367,7 +369,7 @@ struct Checker<'a> {
     /// Last call by partition. The key `None` is for nodes and the cluster.
     lanes: BTreeMap<Option<PartitionId>, Last>,
     through: BTreeSet<Place>,
-    /// Requests that the application answers after the call.
+    /// Requests whose result the application reports after the hook has returned.
     later: BTreeSet<Place>,
     missed: Vec<(EventSeq, EventSeq)>,
     /// End times of the hook calls for rejoins.

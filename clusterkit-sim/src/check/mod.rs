@@ -1,9 +1,9 @@
 //! Checkers that verify a run from its recorded history alone.
 //!
-//! A simulation (of either level) or a test with real processes records what clients, hooks, primaries and replicas
-//! did, in the types of these modules, and passes the record to a checker. The checker returns a [`Violation`] if an
-//! invariant does not hold. All work is bounded and deterministic: the same record gives the same result on every
-//! build.
+//! A simulation (at the core level or the full level) or a test with real processes records what
+//! clients, hooks, primaries and replicas did, in the types of these modules, and passes the record
+//! to a checker. The checker returns a [`Violation`] if an invariant does not hold. All work is
+//! bounded and deterministic: the same record gives the same result on every build.
 //!
 //! | module | checks | input |
 //! | --- | --- | --- |

@@ -1,9 +1,9 @@
 //! Checks which nodes acted as primary of a partition, and when, in virtual time.
 //!
-//! Without tokens, a deposed primary may keep acting as primary for a while. Even then, two nodes must never be
-//! accepted under the same epoch ([`check_epochs`]). An ownership token guarantees mutual exclusion: while the token of
-//! one node is valid, no other node has one ([`check_tokens`]). Virtual time is the true time of the simulation, which
-//! no node can read.
+//! Without tokens, a deposed primary may keep acting as primary for a while. Even then, two nodes
+//! must never be accepted under the same epoch ([`check_epochs`]). An ownership token guarantees
+//! mutual exclusion: while the token of one node is valid, no other node has one
+//! ([`check_tokens`]). Virtual time is the true time of the simulation, which no node can read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,8 @@ use std::time::Duration;
 use clusterkit_core::collections::SharedSort as _;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 
-// xtask compiles this file too (`scenarios/register.rs`), so `Violation` is all that it may import from this crate.
+// xtask compiles this file too (`scenarios/register.rs`), so `Violation` is all that it may import
+// from this crate.
 use super::Violation;
 
 /// One node's claim to be the primary of one partition.

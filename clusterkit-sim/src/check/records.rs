@@ -1,13 +1,15 @@
-//! Checks the durability and freshness guarantees of the key-value service, from the history of its clients.
+//! Checks the durability and freshness guarantees of the key-value service, from the history of its
+//! clients.
 //!
-//! An acknowledged write is on every in-sync replica, so a promoted replica has it, and no read returns a value that
-//! could still be lost. Three rules follow. A read returns only values that a client wrote. A fresh read, served by a
-//! primary that has not been deposed, is not older than any value that was acknowledged or read before the call. At the
-//! end each key has the last acknowledged value. A write of unknown outcome may take effect later, or never. [`Losses`]
-//! lists the losses that the injected faults excuse.
+//! An acknowledged write is on every in-sync replica, so a promoted replica has it, and no read
+//! returns a value that could still be lost. Three rules follow. A read returns only values that a
+//! client wrote. A fresh read, served by a primary that has not been deposed, is not older than any
+//! value that was acknowledged or read before the call. At the end each key has the last
+//! acknowledged value. A write of unknown outcome may take effect later, or never. [`Losses`] lists
+//! the losses that the injected faults excuse.
 //!
-//! The time to check these rules does not grow with the number of concurrent calls, and a violation names the record.
-//! [`super::linear`] checks the stronger property, linearizability.
+//! The time to check these rules does not grow with the number of concurrent calls, and a violation
+//! names the record. [`super::linear`] checks the stronger property, linearizability.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,8 +24,8 @@ use crate::Violation;
 const NEVER: Moment = (Duration::MAX, u64::MAX);
 const ALWAYS: Moment = (Duration::ZERO, 0);
 
-/// Times from which lost records are excused, because the injected faults permanently destroyed every in-sync replica
-/// of a partition.
+/// For each key, the times from which lost records are excused, because the injected faults
+/// permanently destroyed every in-sync replica of its partition.
 #[derive(Clone, Debug, Default)]
 pub struct Losses(BTreeMap<String, BTreeSet<Duration>>);
 
@@ -93,7 +95,8 @@ pub fn check(history: &History, losses: &Losses) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks the replicas at `at`, after all activity has stopped. `all` has the replicas of every key of `history`.
+/// Checks the replicas at `at`, after all activity has stopped. `all` has the replicas of every key
+/// of `history`.
 ///
 /// # Errors
 /// - `replicas-differ`: two members have different values.
@@ -151,8 +154,8 @@ struct Write<'a> {
 /// All writes of one key, and the state before them.
 struct Writes<'a> {
     all: Vec<Write<'a>>,
-    /// For each moment at which a write is known to have taken effect: the write with the latest
-    /// call up to then.
+    /// For each moment at which a write is known to have taken effect: of all writes known to have
+    /// taken effect by then, the one that was called last.
     latest: Vec<(Moment, usize)>,
     failed: Vec<(Option<Value>, &'a ClientOperation)>,
 }
@@ -185,7 +188,8 @@ impl<'a> Writes<'a> {
                 });
             }
         }
-        // A value that was read had taken effect by then, if only one write can have written it.
+        // If only one write can have written a value that was read, that write had taken effect by
+        // the time the read returned.
         let mut writers: BTreeMap<Value, Vec<usize>> = BTreeMap::new();
         for (number, write) in all.iter().enumerate() {
             if let Some(value) = write.value {
@@ -222,8 +226,8 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// Checks that a call at `asked` may be answered with `value` at `told`. Writes called up to
-    /// `lost` may be missing.
+    /// Checks that a read that was called at `asked` may return `value` at `told`. Writes that were
+    /// called up to `lost` may be missing.
     fn explain(
         &self,
         value: Option<Value>,
@@ -238,13 +242,15 @@ impl<'a> Writes<'a> {
             let failed = failed.next().map(|(_, operation)| operation.to_string());
             return Err(Wrong::Nowhere { failed });
         }
-        // Of the writes known to be done before the question, the one with the latest call.
+        // Of the writes known to have taken effect before the read was called, find the one that
+        // was called last.
         let before = self.latest.partition_point(|(known, _)| *known < asked);
         let Some((_, newest)) = before.checked_sub(1).map(|last| self.latest[last]) else {
             return Ok(());
         };
         let newest = &self.all[newest];
-        // A write that was known to be done before the call of `newest` has been replaced by it.
+        // `newest` has replaced every write that was known to have taken effect before `newest` was
+        // called.
         if newest.asked <= lost || writers.any(|write| newest.asked <= write.known) {
             return Ok(());
         }

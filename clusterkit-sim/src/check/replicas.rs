@@ -1,8 +1,8 @@
-//! [`Replicas`]: checks state machine safety. All nodes have the same state at the same index of the Raft log, a
-//! committed entry never changes, and every acknowledged proposal is in the log.
+//! [`Replicas`]: checks state machine safety. All nodes have the same state at the same index of
+//! the Raft log, a committed entry never changes, and every acknowledged proposal is in the log.
 //!
-//! It receives hashes during the run and reports a violation at once. It stores two words per index. A node that
-//! restarts and replays its log is checked like any other.
+//! It receives hashes during the run and reports a violation at once. It stores two words per
+//! index. A node that restarts and replays its log is checked like any other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

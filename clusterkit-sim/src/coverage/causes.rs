@@ -1,8 +1,9 @@
-//! [`Cause`]: the reasons for which a check may be skipped, each with the injected faults that can bring it about.
+//! [`Cause`]: the reasons for which a check may be skipped, each with the injected faults that can
+//! cause it.
 
 use crate::{FaultKind, FaultSchedule};
 
-/// The faults that cost a node its Raft log and its store.
+/// The faults that make a node lose its Raft log and its store.
 const LOSE_NODES: &[FaultKind] = &[
     FaultKind::Wipe,
     FaultKind::DeleteDirectory,
@@ -13,7 +14,7 @@ const LOSE_NODES: &[FaultKind] = &[
     FaultKind::Remove,
     FaultKind::Platform,
 ];
-/// The faults that cost a node only its store, or one replica.
+/// The faults that make a node lose only its store, or one replica.
 const LOSE_STORES: &[FaultKind] = &[
     FaultKind::LoseStore,
     FaultKind::OldStore,
@@ -53,7 +54,7 @@ pub enum Cause {
     DataLoss,
     /// Every process that had an acknowledged write in memory has ended.
     MemoryLoss,
-    /// The Raft quorum is lost for good.
+    /// The Raft quorum is lost permanently.
     QuorumLoss,
     /// A clock drifts by more than the margin of a lease.
     Drift,
@@ -61,13 +62,13 @@ pub enum Cause {
     ClockSkew,
     /// A process is too slow for its timeouts.
     SlowProcess,
-    /// The log of the cluster has had two histories.
+    /// The cluster's log has forked into two histories.
     Fork,
     /// The directory of a member lacks entries that the member has acknowledged.
     StaleDirectory,
-    /// The operator has left too few nodes that take data.
+    /// The operator has left too few nodes that accept replicas.
     TooFewNodes,
-    /// The faults are more than the cluster must tolerate.
+    /// The faults exceed what the cluster must tolerate.
     TooManyFaults,
     /// A fault lasts longer than its schedule says.
     Prolonged,
@@ -101,7 +102,7 @@ impl Cause {
             Self::Prolonged => &[&[FaultKind::Stay]],
             Self::PausedRepair => &[&[FaultKind::PauseMoves]],
             Self::TooManyFaults => &[FaultKind::ALL],
-            // A client injects it, so no schedule has it.
+            // A client starts the restore, so it is in no fault schedule.
             Self::Restore => return Some("restore"),
         };
         let mut kinds = kinds.iter().copied().flatten();

@@ -1,4 +1,5 @@
-//! [`Checker`]: the list of all checks, each with its name, its floors and the rules that it reports.
+//! [`Checker`]: the list of all checks, each with its name, its floors (the minimum pass rates) and
+//! the rules whose violations it reports.
 
 use std::fmt;
 
@@ -15,22 +16,24 @@ macro_rules! checkers {
             /// Every check.
             pub const ALL: &'static [Self] = &[$(Self::$checker,)*];
 
-            /// Returns the name in violations and in the table.
+            /// Returns the name of the check, as it appears in violations and in the coverage
+            /// table.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$checker => $name,)*
                 }
             }
 
-            /// Returns in how many of a thousand drawn runs the check must pass: at the core level, with `kv`, and with
-            /// the objects.
+            /// Returns the minimum number of runs, out of a thousand random runs, in which the
+            /// check must pass. The three values are for the core level, for `kv`, and for the
+            /// objects.
             pub const fn floors(self) -> [u64; 3] {
                 match self {
                     $(Self::$checker => $floors,)*
                 }
             }
 
-            /// Returns the check that has the name `rule`, or reports violations of it.
+            /// Returns the check that is named `rule`, or that reports violations of `rule`.
             pub fn of(rule: &str) -> Option<Self> {
                 match rule {
                     $($name $(| $rule)* => Some(Self::$checker),)*
@@ -41,8 +44,8 @@ macro_rules! checkers {
     };
 }
 
-// A floor is about half of the rate that a batch prints, and four fifths of it for a check that most runs reach. It is 0
-// where the check does not apply.
+// A floor is about half of the pass rate that a batch prints, or four fifths of that rate for a
+// check that most runs reach. It is 0 where the check does not apply.
 checkers! {
     // Both levels.
     NothingPanics = "nothing-panics" [800, 800, 800] "processes-live" "audit-panics";
@@ -131,7 +134,8 @@ checkers! {
     // The full level, with any application.
     OneLeaderATerm = "one-leader-a-term" [0, 800, 800] "two-leaders";
     OneCluster = "one-cluster" [0, 800, 800] "two-clusters";
-    // Only on Raft: etcd tells every node of a commit, some before the leader.
+    // This check applies only to Raft. etcd notifies every node of a commit, and some nodes before
+    // the leader.
     AppliedIsCommitted =
         "applied-is-committed" [0, 500, 500] "applied-uncommitted" "applied-backwards";
     DecisionsBelongToTheirTerm = "decisions-belong-to-their-term" [0, 200, 200];

@@ -1,6 +1,8 @@
-//! [`CheckRecord`]: which checks of a run have passed, and which were skipped because of which fault.
+//! [`CheckRecord`]: which checks of a run have passed, and which were skipped because of which
+//! fault.
 //!
-//! A run has one thread, so its checkers report to a record of that thread. `check_table` sums up a batch.
+//! A run uses one thread, so its checkers report to a thread-local record. The module `check_table`
+//! in `tests/sim` sums up the records of a batch of runs.
 
 mod causes;
 mod checkers;
@@ -15,8 +17,8 @@ pub use checkers::Checker;
 
 use crate::FaultSchedule;
 
-/// The verdicts of one run. A check that is in both collections was skipped only for some partitions or times. One that
-/// is in neither has failed, or has found nothing to examine.
+/// The verdicts of one run. A check that is in both collections was skipped only for some
+/// partitions or times. A check that is in neither has failed, or has found nothing to examine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckRecord {
@@ -42,7 +44,8 @@ pub fn begin() {
 }
 
 impl Checker {
-    /// Records that the check has examined something. It has passed unless the run ends with one of its rules.
+    /// Records that the check has examined something. The check has passed unless the run ends with
+    /// a violation of one of its rules.
     #[doc(hidden)]
     pub fn ran(self) {
         RAN.with(|ran| ran.set(ran.get() | 1 << self as u32));
@@ -56,7 +59,8 @@ impl Checker {
         }
     }
 
-    /// Records that the check is skipped, wholly or in part. The run fails unless an injected fault justifies `cause`.
+    /// Records that the check is skipped, wholly or in part. The run fails unless an injected fault
+    /// justifies `cause`.
     #[doc(hidden)]
     pub fn skip(self, cause: Cause) {
         Self::SkipsAreJustified.ran();
@@ -79,7 +83,8 @@ impl CheckRecord {
         skipped: BTreeMap::new(),
     };
 
-    /// Adds what this thread has recorded since [`begin`]. Fails with the first skip that none of `faults` justifies.
+    /// Adds what this thread has recorded since [`begin`]. Fails with the first skip that none of
+    /// `faults` justifies.
     pub(crate) fn collect(&mut self, faults: &FaultSchedule) -> Result<(), String> {
         let has_run = |checker: &&Checker| RAN.get() & 1 << **checker as u32 != 0;
         self.passed.extend(Checker::ALL.iter().filter(has_run));

@@ -12,15 +12,16 @@ enum Manner {
     AllLost,
     /// Everything was written back.
     AllKept,
-    /// Data was written back in order, up to one write. With `torn`, a part of that write was, too.
+    /// Data was written back in order, up to some write. With `torn`, a part of that write was
+    /// written back too.
     Prefix { permille: u32, torn: bool },
-    /// Any subset of the writes, each one completely or not at all.
+    /// Any subset of the writes was written back, each write completely or not at all.
     Scattered { permille: u32 },
-    /// Any subset of the sectors.
+    /// Any subset of the sectors was written back.
     Torn { permille: u32 },
 }
 
-/// Decides about the unsynced data in one crash.
+/// Decides which unsynced data survives one crash.
 #[derive(Debug)]
 pub(super) struct Fate<'a> {
     rng: &'a mut Rng,
@@ -46,7 +47,8 @@ impl Survives {
 }
 
 impl<'a> Fate<'a> {
-    /// Draws how a power failure treats all data. With `torn`, a part of a write may remain.
+    /// Chooses at random how a power failure treats all unsynced data. With `torn`, a part of a
+    /// write may survive.
     pub(super) fn new(rng: &'a mut Rng, torn: bool) -> Self {
         let kind = rng.below(10);
         let permille = u32::try_from(rng.within(50..=950)).unwrap_or(500);
@@ -60,7 +62,7 @@ impl<'a> Fate<'a> {
         Self { rng, manner }
     }
 
-    /// Decides about change number `position` of `count`.
+    /// Decides how much survives of the change at `position`, out of `count` changes.
     pub(super) fn of(&mut self, position: usize, count: usize) -> Survives {
         let survives = |kept| {
             if kept {
@@ -91,7 +93,7 @@ impl<'a> Fate<'a> {
         }
     }
 
-    /// Decides about one sector of a change that remains in part.
+    /// Decides whether one sector of a torn change survives.
     pub(super) fn sector(&mut self) -> bool {
         self.rng.chance(500)
     }
@@ -120,7 +122,8 @@ pub struct CrashReport {
     pub torn: u64,
     /// Unsynced changes that are lost.
     pub lost: u64,
-    /// Files that were created, renamed or removed without a sync, and are as before.
+    /// Creations, renames and removals of files that were not synced, and that the crash has
+    /// undone.
     pub names_undone: u64,
 }
 

@@ -8,7 +8,7 @@ use super::crash::{CrashReport, Fate};
 use super::image::{Image, Page, Span};
 use crate::Rng;
 
-/// Bytes of a sector, which a disk writes completely or not at all.
+/// The size of a sector in bytes. A disk writes a sector completely or not at all.
 const SECTOR: usize = 512;
 
 /// A file without its name.
@@ -58,7 +58,8 @@ impl Inode {
         self.seen.read(offset, out)
     }
 
-    /// Writes `data` until `free` new pages are used. Returns true if everything was written.
+    /// Writes `data`, and allocates at most `free` new pages for it. Returns true if everything was
+    /// written.
     pub(super) fn write(&mut self, offset: u64, data: &[u8], mut free: usize) -> bool {
         let mut rest = data;
         for span in Span::of(offset, data.len()) {
@@ -119,7 +120,8 @@ impl Inode {
         });
     }
 
-    /// Marks the unsynced changes after a failed sync: chance decides whether they are durable.
+    /// Marks the unsynced changes as abandoned after a failed sync. Whether they become durable is
+    /// then random.
     pub(super) fn abandon(&mut self) {
         for entry in &mut self.unsynced {
             entry.abandoned = true;
@@ -140,8 +142,8 @@ impl Inode {
                     let mut any = false;
                     for sector in sectors(*span) {
                         if survives.wholly() || (survives.partly() && fate.sector()) {
-                            // The sector with its whole content at that time, because it was
-                            // written at once.
+                            // A sector is written atomically, so it gets the whole content that it
+                            // had after this write.
                             left.overlay(span.page, sector.clone(), &page[sector]);
                             any = true;
                         }

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Bytes of a page, the unit in which an operating system writes back.
+/// The size of a page in bytes. A page is the unit in which an operating system writes data back.
 pub(super) const PAGE: usize = 4_096;
 
 pub(super) type Page = Arc<[u8; PAGE]>;
@@ -72,7 +72,8 @@ impl Image {
         self.pages.iter().flatten().count()
     }
 
-    /// Returns the positions at which three bytes of one page begin that `accepts` accepts.
+    /// Returns the offset of every window of three bytes, within one page, for which `accepts`
+    /// returns true.
     pub(super) fn find(&self, accepts: fn(&[u8]) -> bool) -> impl Iterator<Item = u64> {
         let pages = self.pages.iter().enumerate();
         let pages = pages.filter_map(|(number, page)| Some((number, page.as_deref()?)));
@@ -116,14 +117,14 @@ impl Image {
         Arc::clone(page)
     }
 
-    /// Replaces a page by one of another image. `None` means zeros.
+    /// Replaces a page with a page of another image. `None` means zeros.
     pub(super) fn put(&mut self, number: usize, page: Option<Page>) {
         if number < self.pages.len() {
             self.pages[number] = page;
         }
     }
 
-    /// Writes `data` into a page, also beyond the end of the file.
+    /// Writes `data` into a page, even beyond the end of the file.
     pub(super) fn overlay(&mut self, page: usize, place: Range<usize>, data: &[u8]) {
         if page >= self.pages.len() {
             self.pages.resize(page + 1, None);

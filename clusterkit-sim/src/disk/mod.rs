@@ -23,8 +23,9 @@
 //! # }
 //! ```
 //!
-//! [`SimDisk::crash_after`] injects a crash *within* an operation of an application: after a number of disk operations,
-//! all of them fail. The harness sees that through [`SimDisk::is_dead`] and crashes the machine.
+//! [`SimDisk::crash_after`] injects a crash *within* an operation of an application: after a number
+//! of disk operations, all of them fail. The harness sees that through [`SimDisk::is_dead`] and
+//! crashes the machine.
 
 mod crash;
 mod file;
@@ -90,7 +91,8 @@ struct State {
     locks: BTreeSet<String>,
     /// Distinguishes the locks of this disk from those of its duplicates.
     device: u64,
-    /// The machine's boot id: a lock proves nothing about a process before a power failure.
+    /// Serves as the machine's boot id. A lock proves nothing about a process that ran before a
+    /// power failure.
     power_failures: u64,
     /// Number of operations until all of them fail.
     dies_after: Option<u64>,
@@ -99,7 +101,7 @@ struct State {
     capacity_bytes: Option<u64>,
     allows_ballast: bool,
     sync_takes: RangeInclusive<Duration>,
-    /// The time until the syncs that hang will end.
+    /// The time until the hanging syncs complete.
     hangs_for: Duration,
     figures: DiskStats,
 }
@@ -157,7 +159,7 @@ impl SimDisk {
         }
     }
 
-    /// Returns the disk for the process that runs now. Each returned directory counts its own
+    /// Returns the directory for the current process. Each returned directory tracks its own
     /// pending latency, for each task.
     #[must_use]
     pub fn directory(&self) -> Arc<dyn Directory> {
@@ -169,9 +171,10 @@ impl SimDisk {
         ))
     }
 
-    /// Crashes the process. With [`Unsynced::Kept`] the machine stays up: locks are released, reads still return what
-    /// was written, and unsynced data is still not durable. Otherwise the machine loses power too, and any subset of
-    /// the unsynced data survives: whole writes ([`Unsynced::Lost`]) or single sectors ([`Unsynced::Torn`]).
+    /// Crashes the process. With [`Unsynced::Kept`] the machine stays up: locks are released, reads
+    /// still return what was written, and unsynced data is still not durable. Otherwise the machine
+    /// loses power too, and any subset of the unsynced data survives: whole writes
+    /// ([`Unsynced::Lost`]) or single sectors ([`Unsynced::Torn`]).
     ///
     /// Cancels [`crash_after`](Self::crash_after) and [`fail_after`](Self::fail_after).
     pub fn crash(&self, unsynced: Unsynced) -> CrashReport {
@@ -213,14 +216,15 @@ impl SimDisk {
         state.next_boot();
     }
 
-    /// Lets the next `operations` changes succeed. After them every operation fails, also reads,
-    /// until the next [`crash`](Self::crash) or [`wipe`](Self::wipe).
+    /// Lets the next `operations` changes succeed. After them every operation fails, including
+    /// reads, until the next [`crash`](Self::crash) or [`wipe`](Self::wipe).
     pub fn crash_after(&self, operations: u64) {
         self.lock().dies_after = Some(operations);
     }
 
-    /// Lets the next `operations` changes succeed and the one after them fail. It is random what a failed write leaves
-    /// in its range, and whether the data of a failed sync ever becomes durable.
+    /// Lets the next `operations` changes succeed and the one after them fail. It is random what a
+    /// failed write leaves in its range, and whether the data of a failed sync ever becomes
+    /// durable.
     pub fn fail_after(&self, operations: u64) {
         self.lock().fails_after = Some(operations);
     }
@@ -237,13 +241,14 @@ impl SimDisk {
         self.lock().dies_after == Some(0)
     }
 
-    /// Sets the capacity: writes fail that need more than `bytes` for all files together. `None` removes the limit.
+    /// Sets the capacity: a write fails if all files together would need more than `bytes`. `None`
+    /// removes the limit.
     pub fn full(&self, bytes: Option<u64>) {
         self.lock().capacity_bytes = bytes;
     }
 
-    /// Lets [`Directory::reserve`] take up space. By default it does nothing, because ballast would absorb the few writes
-    /// of most tests.
+    /// Lets [`Directory::reserve`] take up space. By default it does nothing, because ballast would
+    /// absorb the few writes of most tests.
     pub fn allow_ballast(&self) {
         self.lock().allows_ballast = true;
     }
@@ -259,8 +264,8 @@ impl SimDisk {
         self.lock().sync_takes = sync_takes;
     }
 
-    /// Makes all syncs from now on hang and complete together, after `time`. Call it again as time passes, and finally
-    /// with zero.
+    /// Makes all syncs from now on hang and complete together, after `time`. Call it again as time
+    /// passes, and finally with zero.
     pub fn hang(&self, time: Duration) {
         self.lock().hangs_for = time;
     }
@@ -276,8 +281,8 @@ impl SimDisk {
         offset
     }
 
-    /// Flips one bit at a place of the file `name` whose next bytes `target` accepts, or zeroes its whole page. Returns
-    /// the place.
+    /// Picks an offset in the file `name` at which `target` accepts the next bytes. Flips one bit
+    /// there, or zeroes the whole page if `whole_page` is set. Returns the offset.
     pub(crate) fn spoil(
         &self,
         name: &str,
@@ -288,7 +293,7 @@ impl SimDisk {
         lock(self.lock().names.get(name)?).spoil(target, whole_page, rng)
     }
 
-    /// Returns the names of the files that have more than zeros.
+    /// Returns the names of the files that contain a nonzero byte.
     pub(crate) fn names_with_content(&self) -> Vec<String> {
         let state = self.lock();
         let files = state
@@ -317,8 +322,8 @@ impl SimDisk {
         other
     }
 
-    /// Replaces the file `name` by `copy`, or removes it without one. The change is durable at
-    /// once. No process may run.
+    /// Replaces the file `name` with `copy`, or removes the file if `copy` is `None`. The change is
+    /// durable at once. No process may be running.
     pub fn put(&self, name: &str, copy: Option<&FileCopy>) {
         let mut state = self.lock();
         match copy {
@@ -381,8 +386,8 @@ impl State {
         Ok(())
     }
 
-    /// Like [`Self::admit`] for an operation that changes something. Counts it, and returns true if
-    /// it must fail.
+    /// Like [`Self::admit`], for an operation that changes something. Counts the operation, and
+    /// returns true if it must fail.
     fn admit_change(&mut self, boot: u64) -> io::Result<bool> {
         self.admit(boot)?;
         if let Some(left) = &mut self.dies_after {
@@ -420,7 +425,7 @@ impl State {
         if *self.sync_takes.end() > Duration::ZERO {
             return Some(self.rng.duration(self.sync_takes.clone()));
         }
-        // `pending_latency` extends it to the end of the hang.
+        // `pending_latency` extends this duration to the end of the hang.
         (!self.hangs_for.is_zero()).then_some(Duration::ZERO)
     }
 }

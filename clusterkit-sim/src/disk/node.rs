@@ -23,7 +23,8 @@ pub(super) struct Handle {
 struct Run {
     state: Arc<Mutex<State>>,
     boot: u64,
-    /// The pending latency of each task. A task stands for a thread, which waits only for its own syncs.
+    /// The pending latency of each task. A task stands for a thread, which waits only for its own
+    /// syncs.
     late: Arc<Mutex<BTreeMap<Option<task::Id>, Duration>>>,
 }
 

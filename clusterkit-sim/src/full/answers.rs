@@ -1,4 +1,5 @@
-//! Checks that a node gives the same answer however it is asked how the cluster is, and that a stop which it allows is safe.
+//! Checks that all the ways of asking a node about the cluster's health give the same answer, and
+//! that stopping a node is safe whenever that is reported as allowed.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::Violation;
 use crate::coverage::Checker;
 
 impl World {
-    /// Asks one node, which `round` chooses.
+    /// Runs the checks on one node, which `round` selects.
     pub(super) fn check_answers(&self, round: usize) -> Result<(), Violation> {
         let Some(node) = self.nodes.get(round % self.nodes.len().max(1)) else {
             return Ok(());
@@ -93,7 +94,8 @@ fn check_stops(cluster: &ClusterKit) -> Result<(), (Checker, String)> {
     Ok(())
 }
 
-/// Returns a partition that takes writes in `state`, and none after `node` has gone down.
+/// Returns a partition that accepts writes in `state`, but no longer accepts them after `node` has
+/// gone down.
 fn loses_writes(state: &ClusterState, node: &Arc<Node>) -> Option<PartitionId> {
     let mut after = state.clone();
     let down = Command::MarkDown {

@@ -1,5 +1,6 @@
-//! Checks that the cluster stays available for writes during the faults that it must tolerate: a hung or slow disk, a
-//! DNS outage, a broken link, the latency that the profile allows, and fewer crashed nodes than the replication factor.
+//! Checks that the cluster stays available for writes during the faults that it must tolerate: a
+//! hung or slow disk, a DNS outage, a broken link, the latency that the profile allows, and fewer
+//! crashed nodes than the replication factor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,7 +13,7 @@ use crate::check::{ClientCall, History, Outcome};
 use crate::coverage::{Cause, Checker};
 use crate::{Fault, Side, Violation};
 
-/// The end of a long fault, in which writes must succeed.
+/// The final period of a long fault, during which writes must succeed.
 const WINDOW: Duration = Duration::from_secs(3);
 
 /// How many writes to one key may fail in the window, if none succeeds.
@@ -31,7 +32,8 @@ impl World {
         self.first_voters.get_or_insert_with(voters);
     }
 
-    /// Records that the cluster had to take writes in the last [`WINDOW`], if its faults are within its tolerance.
+    /// Records that the cluster had to accept writes in the last [`WINDOW`], if it must tolerate
+    /// the injected faults.
     pub(super) fn expect_service(&mut self) {
         match self.is_tolerated() {
             Some(true) => {
@@ -42,8 +44,9 @@ impl World {
         }
     }
 
-    /// Checks that every partition had an owner while the cluster had to take writes. A client that waits for one makes
-    /// too few calls for [`check_served`].
+    /// Checks that every partition had an owner while the cluster had to accept writes.
+    /// [`check_served`] can miss this, because a client that waits for an owner makes too few
+    /// calls.
     pub(super) fn check_owned(&self) -> Result<(), Violation> {
         let claims = self.tokens.claims();
         let state = self.oracle.newest();
@@ -64,7 +67,8 @@ impl World {
         Ok(())
     }
 
-    /// Tells whether the faults leave a quorum, and a replica of each partition. `None` for other kinds of faults.
+    /// Returns whether the faults leave a quorum, and a replica of each partition. Returns `None`
+    /// for other kinds of faults.
     fn is_tolerated(&self) -> Option<bool> {
         let mut impaired = BTreeSet::new();
         for scheduled in self.faults.faults() {
@@ -76,7 +80,8 @@ impl World {
                 | Fault::HungDisk { node, .. }
                 | Fault::SlowDisk { node, .. }
                 | Fault::Pause { node, .. } => Some(node),
-                // One end of the link is enough for a quorum and for the data.
+                // Only one end of the link counts as impaired. The other end is enough for a quorum
+                // and for the data.
                 Fault::Cut {
                     from: Side::Node(node),
                     to: Side::Node(_),
@@ -105,7 +110,7 @@ impl World {
     }
 }
 
-/// Checks that the writes in `window` succeeded, except for single ones.
+/// Checks that the writes in `window` succeeded, except for isolated failures.
 pub fn check_served(history: &History, window: &Range<Duration>) -> Result<(), Violation> {
     let mut keys: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
     for operation in history.operations() {

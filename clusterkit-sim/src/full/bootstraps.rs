@@ -1,4 +1,5 @@
-//! Draws the runs whose nodes have the default options for a bootstrap, and start on empty disks. `OneCluster` checks them.
+//! Draws the runs whose nodes bootstrap with the default options and start on empty disks.
+//! `OneCluster` checks these runs.
 
 use std::time::Duration;
 
@@ -7,10 +8,10 @@ use crate::schedule::crash;
 use crate::seed_lists::SeedLists;
 use crate::{Fault, FaultSchedule, Rng, ScheduledFault};
 
-/// Number of suitable runs in a thousand.
+/// How many of a thousand suitable runs are of this kind.
 const PERMILLE: u32 = 60;
 
-/// By then, the nodes have joined and hold their replicas.
+/// The earliest time of the faults. By then, the nodes have joined and hold their replicas.
 const BEGIN: Duration = Duration::from_secs(5);
 
 /// How the nodes find each other.
@@ -40,7 +41,7 @@ impl Seeding {
     }
 }
 
-/// Returns the faults of such a run, if this is one.
+/// Decides at random whether this is a bootstrap run, and returns its faults if it is.
 pub fn draw(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
     if nodes < 3 || !rng.chance(PERMILLE) {
         return None;
@@ -49,7 +50,7 @@ pub fn draw(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
     let seedless = rng.chance(600);
     let mut faults = vec![(Duration::ZERO, Fault::DefaultBootstrap { seedless })];
     if seedless {
-        // Before it is marked down, after that, or after its eviction.
+        // The wiped node returns before it is marked down, after that, or after its eviction.
         let most = [50, 1_000, 6_000][rng.index(3)];
         let lasts = millis(rng, 1, most);
         faults.push((at, Fault::Wipe { node: 1, lasts }));

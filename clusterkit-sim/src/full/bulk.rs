@@ -1,4 +1,5 @@
-//! [`Fault::Bulk`]: values so large that the nodes hold ballast for their write buffers, and the check of that ballast.
+//! [`Fault::Bulk`]: values so large that the nodes hold ballast for their write buffers, and the
+//! check of that ballast.
 
 use std::time::Duration;
 
@@ -14,13 +15,14 @@ const VALUE_BYTES: usize = 100_000;
 /// The capacity of a disk that has room for all ballast.
 const ROOMY_BYTES: u64 = 10 << 30;
 
-/// What a disk has left when it fills up. Together with the space of the deleted ballast, it looks like plenty.
+/// The free space that a disk has left when it fills up. Together with the space of the deleted
+/// ballast, this looks like plenty.
 const LEFT_BYTES: u64 = 8 << 20;
 
-/// How the names of the ballast files of the write buffer begin.
+/// The prefix of the names of the write buffer's ballast files.
 const BALLAST: &str = "replica.ballast.";
 
-/// The time in which a node comes to rest, and in which it reacts to a full disk.
+/// The time that a node is given to become idle, and to react to a full disk.
 const REACTION: Duration = Duration::from_secs(5);
 
 impl World {
@@ -45,8 +47,8 @@ impl World {
         Ok(())
     }
 
-    /// Fills the write buffer of the first node, and then its disk. The node must give up all its ballast and say so,
-    /// although no client writes any more.
+    /// Fills the write buffer of the first node, and then its disk. The node must delete all its
+    /// ballast and report that in the status, although no client writes any more.
     pub(super) fn check_ballast(&mut self) -> Result<(), Violation> {
         let Some(megabytes) = self.bulk().filter(|_| self.shared.platform.is_none()) else {
             return Ok(());
@@ -63,7 +65,8 @@ impl World {
         let held = ballast();
         self.note(format_args!("bulk: {held} ballast files"));
         if held == 0 {
-            // The store of this run has a small write buffer, or none. If no run held ballast, its planted bugs would be missed.
+            // The store of this run has a small write buffer, or none. If no run at all held
+            // ballast, the planted bugs for ballast would be missed.
             return Ok(());
         }
         disk.full(Some(disk.used_bytes() + LEFT_BYTES));

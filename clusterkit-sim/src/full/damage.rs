@@ -1,5 +1,5 @@
-//! Injects bit rot, lost pages and lost ends of WALs into the files of a node, and plays the operator who replaces a disk on which the
-//! node refuses to start.
+//! Injects bit rot, lost pages and lost WAL tails into the files of a node. Also plays the operator
+//! who replaces a disk on which the node refuses to start.
 
 use std::time::Duration;
 
@@ -10,18 +10,20 @@ use super::world::World;
 use crate::disk::SimDisk;
 use crate::{Fault, FaultKind, ScheduledFault, Unsynced};
 
-/// The file of `OnDisk`. It is hit more often and in more places than the others, because most of its pages are unused.
+/// The file of `OnDisk`. It is damaged more often and in more places than the other files, because
+/// most of its pages are unused.
 const DATABASE: &str = "replica.store";
 const DATABASE_PERMILLE: u32 = 750;
 const DATABASE_PLACES_MAX: u64 = 12;
 
-/// Number of damages in a thousand that aim at the records of the clients, which are decimal numbers. The others hit any
-/// byte that is not zero.
+/// How many of a thousand corruptions aim at the records of the clients, which are decimal numbers.
+/// The others hit any byte that is not zero.
 const RECORDS_PERMILLE: u32 = 600;
 
 impl World {
-    /// Returns the index of `node` if it may get the fault `own`. It may not if another fault can destroy the other replicas:
-    /// damage is found late, so no checker could tell which loss to excuse.
+    /// Returns the index of `node` if the fault `own` may be injected into it. That is not allowed
+    /// if another fault can destroy the other replicas: damage is found late, so no checker could
+    /// tell which loss to excuse.
     fn only_bad_disk(&self, node: u32, own: FaultKind) -> Option<usize> {
         let destroys = |scheduled: &ScheduledFault| match scheduled.fault.kind() {
             kind if kind == own => false,
@@ -36,7 +38,8 @@ impl World {
             .filter(|_| is_alone && self.nodes.len() >= 3)
     }
 
-    /// Kills `node`, and takes one of its WALs back to the copy that was made for this fault. It starts again at `until`.
+    /// Kills `node`, and rolls one of its WALs back to the copy that was made for this fault. The
+    /// node starts again at `until`.
     pub(super) fn lose_wal_end(&mut self, node: u32, is_raft: bool, until: Duration) {
         let Some(index) = self.only_bad_disk(node, FaultKind::LoseWalEnd) else {
             return;
@@ -70,14 +73,15 @@ impl World {
         self.damage = Some(Damage::Done(index));
         self.durability.destroy(node);
         if is_raft {
-            // It returns as a new member.
+            // The node returns as a new member.
             self.count_lost_disk(node);
             self.lose_disk(index);
         }
         self.plan(until, Change::Start(index));
     }
 
-    /// Returns whether every partition has all its writes on a node other than `index`, even if that one is down.
+    /// Returns whether every partition has all its writes on a node other than `index`, even if
+    /// that other node is down.
     fn others_are_complete(&self, index: usize) -> bool {
         self.oracle.newest().is_some_and(|state| {
             state.partitions_by_id().all(|(id, partition)| {
@@ -97,7 +101,8 @@ impl World {
         }
     }
 
-    /// Damages one file of node `index`, if that is due. No process runs there.
+    /// Damages one file of node `index`, if damage is planned for that node. No process is running
+    /// on it.
     pub(super) fn damage_files(&mut self, index: usize) {
         let Some(Damage::Due(due, pages)) = self.damage else {
             return;
@@ -129,8 +134,8 @@ impl World {
         self.durability.destroy(number);
     }
 
-    /// Wipes the disk of node `index` if it has refused to start with `error` because of the damage. Returns whether
-    /// it has.
+    /// Wipes the disk of node `index` if the node has refused to start with `error` because of the
+    /// damage. Returns whether the disk was wiped.
     pub(super) fn replace_damaged_disk(&mut self, index: usize, error: &str) -> bool {
         let names_damage = error.contains("damaged") || error.contains("the store has kept");
         if self.damage != Some(Damage::Done(index)) || !names_damage {

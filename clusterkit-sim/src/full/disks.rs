@@ -1,4 +1,5 @@
-//! Injects the faults that destroy, replace or copy the data of a node, and checks that only they cost a member its log.
+//! Injects the faults that destroy, replace or copy the data of a node, and checks that a member
+//! loses its log only through such faults.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,14 +19,15 @@ use crate::{Fault, FaultKind, Unsynced, Violation};
 /// Longest time until the members of a partition have found each other after a start.
 const REGROUPED: Duration = Duration::from_secs(4);
 
-/// How long the original of a copy is away. The supervisor of the copy tries twice meanwhile.
+/// How long the original node is stopped while a process runs on a copy of its directory. The
+/// supervisor of the copy tries to start it twice in that time.
 const ORIGINAL_AWAY: Duration = Duration::from_millis(900);
 
-/// The names of the files of the application's store begin with this.
+/// The prefix of the file names of the application's store.
 const STORE_FILES: &str = "replica.";
 
 impl World {
-    /// Shows the newest state to `durability`.
+    /// Passes the newest cluster state to `durability`.
     pub(super) fn watch_durability(&mut self) {
         let Some(state) = self.oracle.newest() else {
             return;
@@ -45,8 +47,9 @@ impl World {
             .retain(|&number| !is_announced(number));
     }
 
-    /// Checks that node `index`, which is the member `me`, has not replaced the member `former` that it was on the same
-    /// disk. A node does that when it has lost acknowledged entries, and the cluster's recovery must not hide the loss.
+    /// Checks that node `index`, which is the member `me`, has not replaced the member `former`
+    /// that it was on the same disk. A node does that when it has lost acknowledged entries, and
+    /// the cluster's recovery must not hide the loss.
     pub(super) fn check_replacement(
         &self,
         index: usize,
@@ -58,7 +61,7 @@ impl World {
         let mut of_join = self.committed.iter().filter(|event| event.index.0 == me.0);
         let was_replaced = of_join
             .any(|event| matches!(&event.kind, EventKind::NodeLeft(left) if left.node == former));
-        // A process on a copy makes the original directory stale.
+        // A process that runs on a copy of the directory makes the original directory stale.
         let is_damaged = self.damage == Some(Damage::Done(index));
         if !was_replaced {
             return Ok(());
@@ -96,9 +99,11 @@ impl World {
         }
     }
 
-    /// Ends the process of `node`, and restores the copy of its data directory that was made at `made`.
+    /// Ends the process of `node`, and restores the copy of its data directory that was made at
+    /// `made`.
     pub(super) fn restore_directory(&mut self, node: u32, made: Duration, until: Duration) {
-        // A voter that forgets what it has acknowledged is safe only while the other voters have it.
+        // It is safe for a voter to forget the entries that it has acknowledged only while the
+        // other voters have them.
         let is_safe = self.is_undisturbed(until) && self.nodes.len() >= 3;
         let Some(index) = self.running(node).filter(|_| is_safe) else {
             return;
@@ -129,9 +134,9 @@ impl World {
             Found::Nothing | Found::Copy(_) => None,
         };
         let foreign = foreign.map(|of| self.nodes[of].disk.clone());
-        // The label does not show that a copy is old if it was made while the last process ran. The
-        // application must compare the records with those of the other members, so all of these must
-        // return soon.
+        // If a copy was made while the last process ran, the label does not show that the copy is
+        // old. The application must then compare its records with the records of the other members,
+        // so all members must return soon.
         let young = copy
             .as_ref()
             .is_some_and(|&(_, starts, _)| starts == self.nodes[index].starts);
@@ -197,7 +202,8 @@ impl World {
         self.plan(until, Change::Discard(copy));
     }
 
-    /// After the first refusal of the copy on machine `index`, restarts its original. The copy's supervisor keeps trying.
+    /// Restarts the original node after the copy on machine `index` has been refused for the first
+    /// time. The copy's supervisor keeps trying.
     pub(super) fn handle_refused_copy(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         if node.is_copy && !std::mem::replace(&mut node.was_refused, true) {
@@ -206,7 +212,8 @@ impl World {
         }
     }
 
-    /// Deletes all files of `node` while its process runs. The operator looks at `until`.
+    /// Deletes all files of `node` while its process runs. The operator checks the status at the
+    /// time `until`.
     pub(super) fn delete_directory(&mut self, node: u32, until: Duration) {
         if let Some(index) = self.running(node) {
             let disk = &self.nodes[index].disk;
@@ -219,7 +226,7 @@ impl World {
         }
     }
 
-    /// Checks that the status tells the operator of a deleted directory.
+    /// Checks that the status reports a deleted directory to the operator.
     pub(super) fn check_deleted_directory(&mut self) -> Result<(), Violation> {
         let Some((index, _)) = self
             .lasting
@@ -228,7 +235,7 @@ impl World {
         else {
             return Ok(());
         };
-        // A process that needed a file has ended, which is shown too.
+        // If the process needed one of the files, it has exited, which the operator also sees.
         if self.nodes[index].starts > 1 {
             return Ok(());
         }
@@ -263,7 +270,8 @@ impl World {
         if let Some(original) =
             original.filter(|original| !is_back(original) && !self.nodes[index].was_refused)
         {
-            // Other members may have met the copy already. Then it is the member, and the original is not.
+            // Other members may have been in contact with the copy already. Then the copy is the
+            // member, and the original is not.
             self.nodes[index].member = self.nodes[index].member.or(original.member);
         }
         self.take_down(index, Unsynced::Lost, true);
@@ -280,8 +288,8 @@ impl World {
         self.faults.is_calm(self.now, until, REGROUPED)
     }
 
-    /// Returns true if another live member has an in-sync replica of every partition that node `index`
-    /// has in sync.
+    /// Returns true if another live member has an in-sync replica of every partition that node
+    /// `index` has in sync.
     pub(super) fn others_hold(&self, index: usize) -> bool {
         let (Some(me), Some(state)) = (self.nodes[index].member, self.oracle.newest()) else {
             return false;

@@ -1,10 +1,11 @@
-//! Works out which acknowledged writes may be lost. Only the injected faults excuse a loss, never the events of the
-//! cluster.
+//! Works out which acknowledged writes may be lost. Only the injected faults excuse a loss, never
+//! the events of the cluster.
 //!
-//! An in-sync member holds every write of its partition, and one that has fallen behind holds those up to that moment.
-//! Writes are acknowledged while the partition has a primary and `min_in_sync`. A write is excused if faults have
-//! destroyed the data of every member that held it, or if an operator has given these members up. With quorum writes,
-//! a minority of the ISR may lack the latest ones.
+//! An in-sync member holds every write of its partition, and a member that has fallen behind holds
+//! the writes up to that moment. Writes are acknowledged while the partition has a primary and
+//! `min_in_sync` in-sync replicas. The loss of a write is excused if faults have destroyed the data
+//! of every member that held it, or if an operator has given these members up. With quorum writes,
+//! a minority of the ISR may lack the latest writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,19 +35,22 @@ pub(super) const DESTROY_DATA: &[FaultKind] = &[
     FaultKind::LoseWalEnd,
 ];
 
-/// Time after which a command has taken effect, if it ever does. Longer than a proposal is retried.
+/// The time after which a command has taken effect, if it ever does. It is longer than the time for
+/// which a proposal is retried.
 pub(super) const COMMAND_SETTLES: Duration = Duration::from_secs(6);
 
-/// How long a primary that an operator has removed may still acknowledge writes: longer than its lease.
+/// How long a primary that an operator has removed may still acknowledge writes: longer than its
+/// lease.
 const LAST_LEASE: Duration = Duration::from_secs(1);
 
-/// How far an in-sync replica can be behind the quorum writes: it is reported after half a second, or the lease ends.
+/// How far an in-sync replica can lag behind the quorum writes. A lagging replica is reported after
+/// half a second, or else the primary's lease ends.
 const QUORUM_LAG: Duration = Duration::from_secs(2);
 
-/// The state of the only node of a run whose files are damaged.
+/// The progress of the damage to a node's files. A run damages only one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Damage {
-    /// Before its next start, with whole pages if true.
+    /// The node is damaged before its next start. If the flag is true, whole pages are lost.
     Due(usize, bool),
     Done(usize),
     Replaced,
@@ -62,8 +66,8 @@ pub(super) struct Durability {
     has_quorum_writes: bool,
     /// The nodes that have lost their data, until the cluster has heard of their next process.
     pub(super) destroyed: BTreeSet<u32>,
-    /// The nodes that an operator gives up, for one partition or for all, and until when the command may take effect.
-    /// That time moves on while the command is repeated.
+    /// The nodes whose data an operator gives up, for one partition or for all, and until when the
+    /// command may take effect. That deadline is extended while the command is being retried.
     given_up: Vec<(u32, Option<PartitionId>, Duration, Weak<()>)>,
     /// The store that each node has announced last.
     stores: BTreeMap<u32, StoreId>,
@@ -75,17 +79,18 @@ pub(super) struct Durability {
 
 #[derive(Clone, Debug, Default)]
 struct Holders {
-    /// For each member with data: it holds the writes up to this time.
+    /// For each member with data, the time up to which it holds the writes.
     until: BTreeMap<u32, Duration>,
     /// The last time at which a write could be acknowledged.
     written: Duration,
-    /// The last time at which a write could be acknowledged without some in-sync members, and their number.
+    /// The last time at which a write could be acknowledged without some in-sync members, and the
+    /// number of those members.
     outvoted: Option<(Duration, usize)>,
-    /// The times whose writes no member holds.
+    /// The time ranges whose writes no member holds.
     lost: Vec<Range<Duration>>,
 }
 
-/// The times whose writes may be lost.
+/// The time ranges whose writes may be lost.
 #[derive(Clone, Debug, Default)]
 pub struct Excuses {
     topology: Option<Topology>,
@@ -101,7 +106,8 @@ impl Durability {
         }
     }
 
-    /// Returns how many of so many `members` a new primary may have to hear from, itself included.
+    /// Returns how many replicas a new primary may have to hear from, including itself, in a
+    /// partition with `members` replicas.
     pub(super) const fn read_quorum(&self, members: usize) -> usize {
         if self.has_quorum_writes {
             members.div_ceil(2)
@@ -116,7 +122,8 @@ impl Durability {
         self.was_harmed = true;
     }
 
-    /// Records that an operator gives up the data of `node`. The command may be repeated until the result is dropped.
+    /// Records that an operator gives up the data of `node`. The command may be retried until the
+    /// returned value is dropped.
     pub(super) fn give_up(
         &mut self,
         node: u32,
@@ -134,7 +141,8 @@ impl Durability {
         repeating
     }
 
-    /// Follows the members of the partitions in `state`. `runs` says whether a node still runs the process that `state` has.
+    /// Tracks the members of the partitions in `state`. `runs` says whether a node still runs the
+    /// process that `state` records for it.
     pub(super) fn observe(
         &mut self,
         state: &ClusterState,
@@ -145,7 +153,8 @@ impl Durability {
             .nodes()
             .filter_map(|node| Some((node.raft_id, number(node.id.as_str())?)));
         let numbers: BTreeMap<RaftId, u32> = numbers.collect_tree();
-        // An application of which nothing is known may keep its data in memory. It then announces a new store.
+        // An application about which nothing is known may keep its data in memory. It then
+        // announces a new store when it restarts.
         let mut emptied = Vec::new();
         for node in state.nodes().filter(|_| !self.is_known) {
             if let Some((store, &number)) = node.store.zip(numbers.get(&node.raft_id))
@@ -208,7 +217,8 @@ impl Durability {
                     .count()
                     .saturating_sub(partition.members().count() / 2 + 1);
                 if acks_quorum && may_lack > 0 {
-                    // Once the primary has ended, nobody writes, and nobody brings the minority up to date.
+                    // Once the primary's process has ended, there are no more writes, and nothing
+                    // brings the minority up to date.
                     let primary = partition.primary.and_then(|primary| numbers.get(&primary));
                     if primary.is_some_and(|&node| runs(node)) {
                         holders.outvoted = Some((now, may_lack));
@@ -243,7 +253,7 @@ impl Holders {
         self.until.values().max().copied().unwrap_or_default()
     }
 
-    /// Excuses the last quorum writes if the members that are left may all lack them.
+    /// Excuses the loss of the last quorum writes if all remaining members may lack them.
     fn note_lost_majority(&mut self, now: Duration) {
         let is_lost = |&mut (at, may_lack): &mut (Duration, usize)| {
             self.until.values().filter(|until| at <= **until).count() <= may_lack
@@ -300,7 +310,7 @@ impl Excuses {
         self.lost.keys().copied()
     }
 
-    /// Tells whether `operation` may have made or seen a write that may be lost.
+    /// Returns whether `operation` may have made or seen a write whose loss is excused.
     pub fn cover(&self, operation: &ClientOperation) -> bool {
         let topology = self.topology.as_ref();
         let partition = topology.map(|topology| topology.partition(operation.key.as_bytes()));

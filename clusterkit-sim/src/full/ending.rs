@@ -1,4 +1,5 @@
-//! The end of a run: checks that the cluster recovers after the last fault and that the application's invariants hold.
+//! The end of a run: checks that the cluster recovers after the last fault and that the
+//! application's invariants hold.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -69,7 +70,7 @@ impl World {
             .newest()
             .is_some_and(|state| state.generation() > 0)
         {
-            // A recovery skips events.
+            // A recovery from a lost quorum skips events.
             Checker::HookDelivery.skip(Cause::Fork);
         } else {
             self.check_hooks()?;
@@ -95,7 +96,8 @@ impl World {
     }
 
     /// Waits while a new primary lacks the fence, for at most one lease and its margin. A leader
-    /// that cannot account for the lease of a crashed process takes that long, which exceeds a client's deadline with `wan`.
+    /// that cannot account for the lease of a crashed process waits that long, which exceeds a
+    /// client's deadline with the profile `wan`.
     fn await_fence(&mut self) -> Result<(), Violation> {
         let terms = self.oracle.newest().and_then(ClusterState::lease_terms);
         let limit = self.now + terms.map_or(Duration::ZERO, |terms| terms.wait);
@@ -158,7 +160,7 @@ impl World {
         })
     }
 
-    /// Waits until the cluster has been healthy for a while, or has lost its quorum for good.
+    /// Waits until the cluster has been healthy for a while, or has lost its quorum permanently.
     pub(super) fn recover(&mut self, limit: Duration) -> Result<(), Violation> {
         let mut well_since = None;
         while !self.is_lost {
@@ -173,7 +175,8 @@ impl World {
             };
             well_since = None;
             if self.now > limit {
-                // When the last disk was lost, no process may have run that knew the voters.
+                // When the last disk was lost, there may have been no running process that knew the
+                // voters.
                 self.find_loss();
                 if self.is_lost {
                     break;
@@ -208,8 +211,8 @@ impl World {
             return Some(String::from("the operator has made no token for clients"));
         }
         for node in &self.nodes {
-            // Also checks nodes that were told to leave: they end for good, or the command had no
-            // effect.
+            // This also checks nodes that were told to leave: either they exit permanently, or the
+            // command had no effect.
             if node.retired {
                 continue;
             }
@@ -218,7 +221,7 @@ impl World {
             let _entered = node.machine.enter();
             match node.probe.cluster() {
                 None => return Some(format!("node-{number} has not started")),
-                // If the operator left no node that takes data, no node can become ready.
+                // If the operator left no node that accepts replicas, no node can become ready.
                 Some(cluster)
                     if let Some(reason) = cluster.unready_reason()
                         && takers(&cluster.log_view().state) > 0 =>
@@ -246,7 +249,7 @@ impl World {
             }
         }
         if !first.state.pauses().is_empty() {
-            // Afterwards, the cluster may find work to do.
+            // When the pause ends, the cluster may find work to do.
             return Some(String::from("the operator has not ended a pause yet"));
         }
         if let Some(slow) = first.state.live_slow_node() {
@@ -260,7 +263,7 @@ impl World {
         let Some(until) = self.committed.last().map(|event| event.seq) else {
             return Ok(());
         };
-        // A removed node that does not know that yet may receive the event later, or never.
+        // A node that does not know yet that it was removed may receive the event later, or never.
         let is_member = |member: Option<RaftId>| {
             let known = self.oracle.newest().zip(member);
             known.is_some_and(|(state, member)| state.node(member).is_some())
@@ -278,7 +281,7 @@ impl World {
     }
 }
 
-/// Returns the number of live nodes that take data.
+/// Returns the number of live nodes that accept replicas.
 pub(super) fn takers(state: &ClusterState) -> usize {
     let takes = |node: &&Arc<Node>| node.takes_data() && node.status.is_live();
     state.nodes().filter(takes).count()

@@ -10,8 +10,8 @@ use super::program::SimClient;
 use crate::Violation;
 use crate::coverage::Checker;
 
-/// Time after the last fault for which replicas may differ. Every two seconds the service looks for unfinished writes,
-/// and it finishes each within five seconds.
+/// Time after the last fault for which replicas may differ. Every two seconds the service looks for
+/// unfinished writes, and it finishes each within five seconds.
 pub const COPIES_MAX: Duration = Duration::from_secs(15);
 /// Pause before differing replicas are compared again.
 pub const COPIES_PAUSE: Duration = Duration::from_millis(250);

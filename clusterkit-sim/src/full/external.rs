@@ -1,6 +1,7 @@
-//! [`EtcdSite`]: how the world drives a control plane outside the nodes. In a schedule, that is node 0.
+//! [`EtcdSite`]: how the world drives a control plane that runs outside the nodes. In a fault
+//! schedule, that control plane is node 0.
 //!
-//! The model of etcd itself is in the repository's package `sim-lab`.
+//! The model of etcd itself is in the repository's package `sim-lab`, in `tests/sim`.
 
 use std::fmt::Debug;
 use std::net::{IpAddr, Ipv4Addr};
@@ -21,10 +22,11 @@ use crate::schedule::LOG;
 /// The address of etcd's machine.
 pub const ETCD_HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 2, 1));
 
-/// The interval of compactions, of late commits, and of the operator's looks.
+/// The interval of compactions, of late commits, and of the operator's checks.
 const TEND_EVERY: Duration = Duration::from_millis(700);
 
-/// Gives the options of a node etcd as their control plane, over the network of that node.
+/// Configures the options of a node to use etcd as the control plane, over the network of that
+/// node.
 pub type Configure = fn(Options, Arc<dyn Network>) -> Options;
 
 /// The machine of etcd, and its operator.
@@ -35,10 +37,10 @@ pub trait EtcdSite: Debug {
     /// Runs the machine until `now`.
     fn drive(&mut self, now: Duration);
 
-    /// Begins `fault` if it is a fault of etcd. Returns whether it is.
+    /// Begins `fault` if it is a fault of etcd. Returns whether it is such a fault.
     fn disturb(&mut self, fault: &Fault, world: &mut Surroundings) -> bool;
 
-    /// Takes a step that was planned.
+    /// Carries out a planned step.
     fn step(&mut self, step: EtcdStep, world: &mut Surroundings);
 
     /// Does the periodic work of etcd and of its operator.
@@ -48,11 +50,11 @@ pub trait EtcdSite: Debug {
     fn awaits_recovery(&self) -> bool;
 }
 
-/// Something that is planned for etcd.
+/// A step that is planned for etcd.
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_enums, reason = "only our own tests use it")]
 pub enum EtcdStep {
-    /// Its process starts, unless it runs.
+    /// The etcd process starts, unless it is already running.
     Start,
     /// The operator makes a backup.
     BackUp,
@@ -60,7 +62,7 @@ pub enum EtcdStep {
     End(Fault),
 }
 
-/// What an [`EtcdSite`] sees of the world, and what it asks of it.
+/// What an [`EtcdSite`] can see of the world, and the steps that it asks the world to plan.
 pub struct Surroundings {
     /// The virtual time.
     pub now: Duration,
@@ -106,7 +108,7 @@ impl World {
         }
     }
 
-    /// Begins `fault` if it is a fault of etcd. Returns whether it is.
+    /// Begins `fault` if it is a fault of etcd. Returns whether it is such a fault.
     pub(super) fn disturb_etcd(&mut self, fault: &Fault) -> bool {
         self.with_etcd(|site, world| site.disturb(fault, world)) == Some(true)
     }
@@ -143,9 +145,11 @@ impl World {
         Some(result)
     }
 
-    /// Returns whether a fault of etcd, or of the link to it, may have delayed one of `places` lately.
+    /// Returns whether a fault of etcd, or of the link to it, may recently have delayed a node at
+    /// one of `places`.
     pub(super) fn has_etcd_delayed(&self, places: [(u32, u32); 2]) -> bool {
-        /// A request is repeated after up to four timeouts of 300 ms, and then waits for a connection.
+        /// A request is retried after up to four timeouts of 300 ms, and then waits for a
+        /// connection.
         const LINGERS: Duration = Duration::from_secs(3);
         let since = self.now.saturating_sub(LINGERS);
         let reaches = |&place| self.faults.reaches(place, LOG, since, self.now);

@@ -1,10 +1,10 @@
-//! The network between the machines: segments on their way, cuts, and the two ends of each
+//! The network between the machines: segments in flight, cut links, and the two ends of each
 //! connection.
 //!
-//! It behaves like TCP over a bad network. The bytes of a connection arrive complete and in order,
-//! or not at all. Lost segments are sent again later, and early segments wait for the missing ones.
-//! A machine that died silently does not answer. When it is back, it resets connections that it
-//! does not know. [`super::net`] opens and reads the connections.
+//! The network behaves like TCP over bad links. The bytes of a connection arrive complete and in
+//! order, or not at all. Lost segments are retransmitted later, and early segments wait for the
+//! missing ones. A machine that died silently does not respond. When it is back, it resets
+//! connections that it does not know. [`super::net`] opens and reads the connections.
 
 mod delivery;
 
@@ -24,7 +24,7 @@ use crate::Rng;
 
 /// Maximum number of bytes in one direction that are not read yet.
 const WINDOW_BYTES: usize = 256 << 10;
-/// Shortest and longest delay until a lost segment is sent again.
+/// Shortest and longest delay until a lost segment is retransmitted.
 const RESEND: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(400));
 /// First port for outgoing connections.
 const EPHEMERAL: u16 = 32_768;
@@ -38,7 +38,7 @@ pub(crate) struct Weather {
     pub(crate) distance: Duration,
     /// Longest additional delay.
     pub(crate) extra: Duration,
-    /// Number of segments in a thousand that are lost and sent again.
+    /// Number of segments in a thousand that are lost and retransmitted.
     pub(crate) loss: u32,
     /// Number of segments in a thousand that are delayed, so that others overtake them.
     pub(crate) reorder: u32,
@@ -102,7 +102,7 @@ struct Cut {
 #[derive(Debug, Default)]
 struct Machine {
     boot: u64,
-    /// Whether the machine answers nothing, not even with a refused connection.
+    /// Whether the machine sends no response at all, not even a refusal of a connection.
     silent: bool,
     /// The additional delay of its packets, and how many in a thousand are lost.
     extra: Duration,
@@ -126,7 +126,7 @@ struct Parcel {
     from: IpAddr,
     to: IpAddr,
     connection: u64,
-    /// Number of the end that receives it.
+    /// The index of the connection's end that receives this parcel.
     side: usize,
     what: What,
 }
@@ -135,7 +135,7 @@ struct Parcel {
 enum What {
     Open,
     Opened,
-    /// The number of the segment in its direction, and the segment.
+    /// The sequence number of the segment in its direction, and the segment.
     Segment(u64, Segment),
     Reset,
 }
@@ -290,17 +290,18 @@ impl Fabric {
         machine.loss = loss;
     }
 
-    /// Adds a cut from one machine to another. Cuts are counted.
+    /// Cuts the link from one machine to another. Cuts are counted, so they may overlap.
     pub(crate) fn cut(&self, from: IpAddr, to: IpAddr) {
         self.lock().cuts.entry((from, to)).or_default().depth += 1;
     }
 
-    /// Removes one cut. After the last one, the held segments are sent again.
+    /// Removes one cut. When no cut is left, the segments that were held back are retransmitted.
     pub(crate) fn mend(&self, from: IpAddr, to: IpAddr) {
         self.lock().mend(from, to);
     }
 
-    /// Begins or ends a time in which connections to `host` are reset. Such times are counted.
+    /// Begins or ends a period in which connections to `host` are reset. Such periods are counted,
+    /// so they may overlap.
     pub(crate) fn set_resetting(&self, host: IpAddr, begins: bool) {
         let mut state = self.lock();
         let count = &mut state.machine(host).resetting;
@@ -371,7 +372,7 @@ impl Fabric {
         Poll::Ready(Ok((connection, remote)))
     }
 
-    /// Asks for a connection. [`Self::poll_opened`] returns the result.
+    /// Starts to open a connection. [`Self::poll_opened`] returns the result.
     pub(super) fn open(&self, from: IpAddr, boot: u64, to: SocketAddr) -> u64 {
         self.lock().open(from, boot, to)
     }

@@ -21,28 +21,29 @@ use super::{policy, profiles};
 use crate::standing::{Standing, deadlines};
 use crate::{Fault, Side, Unsynced};
 
-/// How often the application reports a lost replica before it gives up. Each attempt waits for a quorum.
+/// How many times the application reports a lost replica before it gives up. Each attempt waits for
+/// a quorum.
 const REPORTS_MAX: usize = 10;
 
 /// Time between the announcement of a restart and the restart.
 const ANNOUNCED_BEFORE: Duration = Duration::from_millis(200);
 
-/// For a process with late loops: how long it stalls each time, and how long it then runs.
+/// For a process whose loops run late: how long it stalls each time, and how long it then runs.
 const STARVED_FOR: Duration = Duration::from_millis(60);
 const FED_FOR: Duration = Duration::from_millis(10);
 
-/// How long a reset of connections may wait for a restore.
+/// How long a fault that resets connections may wait for a restore to begin.
 const RESET_WAITS: Duration = Duration::from_secs(1);
 
 /// Within this time, most tasks of a node have read its clock twice.
 const TRAP_ARMED_FOR: Duration = Duration::from_millis(2_500);
 
-/// How often the time that a hung fsync still takes is updated.
+/// The interval at which the remaining time of a hung fsync is updated.
 const HANG_STEP: Duration = Duration::from_millis(50);
 
 /// Time after which the operator checks whether a command has had its effect.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// Interval in which the operator of a secured cluster does what is left to do.
+/// The interval at which the operator of a secured cluster takes the next pending step.
 const TEND_KEYS_EVERY: Duration = Duration::from_millis(700);
 
 /// The store that a process finds in place of its own.
@@ -51,7 +52,7 @@ pub(super) enum Found {
     Nothing,
     /// The copy that was made at this time.
     Copy(Duration),
-    /// A copy of the store of this node.
+    /// A copy of the store of the node with this number.
     Other(u32),
 }
 
@@ -60,11 +61,12 @@ pub(super) enum Found {
 pub(super) enum Change {
     /// A fault begins.
     Fault(Fault),
-    /// A node starts, unless it runs.
+    /// A node starts, unless it is already running.
     Start(usize),
     /// A cut ends between these machines.
     Mend(Vec<(IpAddr, IpAddr)>),
-    /// Connections to these nodes are reset for the first duration, from the next restore or the given time on.
+    /// Connections to these nodes are reset for the first duration. This begins with the next
+    /// restore, or at the given time at the latest.
     Reset(Vec<u32>, Duration, Duration),
     /// Connections to this machine are no longer reset.
     Accept(IpAddr),
@@ -76,19 +78,20 @@ pub(super) enum Change {
     Resume(usize),
     /// A suspended machine continues.
     Wake(usize),
-    /// An fsync that begins now ends at this time.
+    /// An fsync that begins now on this node completes at the given time.
     Hang(usize, Duration),
-    /// No task of this node dies any more.
+    /// The fault that kills a task of this node is disarmed.
     Disarm(usize),
     /// A DNS outage ends.
     Resolve,
     /// The data directory of this node is copied. A later fault restores the copy.
     BackUp(u32),
-    /// A long fault is about to end: the cluster may have had to serve in spite of it.
+    /// A long fault is about to end. If the cluster must tolerate the fault, it had to serve in
+    /// spite of it.
     ExpectService,
     /// A clock runs at its normal speed again.
     Steady(usize),
-    /// The wall clock of a machine steps by so many milliseconds.
+    /// The wall clock of a machine steps by this number of milliseconds.
     StepClock(usize, i64),
     /// These nodes get their own volumes back.
     Mount(Vec<u32>),
@@ -96,23 +99,24 @@ pub(super) enum Change {
     Fast(usize),
     /// A full disk has free space again.
     Room(usize),
-    /// The machine with a copied data directory is lost for good.
+    /// The machine with a copied data directory is lost permanently.
     Discard(usize),
     /// The store of the application on this node is copied. A later fault restores the copy.
     CopyStore(u32),
-    /// A process with late loops stalls again, unless the time is over.
+    /// A process whose loops run late stalls again, unless the given end time has passed.
     Starve(usize, Duration),
-    /// An overloaded machine stalls again, for at most the first duration, unless the time is over.
+    /// An overloaded machine stalls again, for at most the first duration, unless the given end
+    /// time has passed.
     Busy(usize, Duration, Duration),
     /// An application reports that its node is healthy again.
     Heal(usize),
-    /// The operator takes this change back, until no node has it in force.
+    /// The operator reverts this change, and retries until it is no longer in force on any node.
     Lift(Standing),
-    /// The operator of a secured cluster looks whether a token is missing.
+    /// The operator of a secured cluster checks whether a token is missing.
     TendKeys,
     /// A step of a fault of etcd.
     Etcd(EtcdStep),
-    /// etcd is compacted, and the operator looks whether the cluster needs help.
+    /// etcd is compacted, and the operator checks whether the cluster needs help.
     TendEtcd,
 }
 
@@ -131,7 +135,7 @@ fn id(number: u32) -> Option<NodeId> {
     NodeId::new(format!("node-{number}")).ok()
 }
 
-/// Takes the change `standing` back.
+/// Reverts the change `standing`.
 async fn end(cluster: ClusterKit, standing: Standing) {
     let done = match standing {
         Standing::Pause(work) => cluster.admin().resume(work).await,
@@ -143,7 +147,7 @@ async fn end(cluster: ClusterKit, standing: Standing) {
 }
 
 impl World {
-    /// Plans what `fault`, which begins at `at`, needs before and after that.
+    /// Plans the changes that `fault` needs before and after it begins at `at`.
     pub(super) fn prepare(&mut self, at: Duration, fault: &Fault) {
         match *fault {
             Fault::LoseWalEnd { node, age, .. } | Fault::OldStore { node, age, .. } => {
@@ -500,7 +504,7 @@ impl World {
         node.probe.stop();
     }
 
-    /// Lets the application of node `index` report this health.
+    /// Makes the application of node `index` report `health`.
     fn say(&mut self, index: usize, health: Health) {
         if let Some(cluster) = self.nodes[index].probe.cluster() {
             self.nodes[index].machine.also(async move {
@@ -523,7 +527,8 @@ impl World {
         }
     }
 
-    /// Returns whether a leader was paused, and may not show yet what it has committed.
+    /// Returns whether a leader was paused, so that its view may not show yet what it has
+    /// committed.
     pub(super) fn leader_waits(&self) -> bool {
         let mut nodes = self.nodes.iter();
         nodes.any(|node| node.led.is_some() && node.machine.is_late())
@@ -544,14 +549,14 @@ impl World {
         self.plan(again, Change::Busy(index, most, until));
     }
 
-    /// Lets the operator take `standing` back at `at`, and again when no command that set it can
-    /// still be on its way.
+    /// Makes the operator revert `standing` at `at`, and again once no command that set it can
+    /// still be in flight.
     fn take_back(&mut self, standing: Standing, at: Duration) {
         self.plan(at, Change::Lift(standing.clone()));
         self.plan(at + COMMAND_SETTLES, Change::Lift(standing));
     }
 
-    /// Lets the operator take `standing` back through any running node, and check again later,
+    /// Makes the operator revert `standing` through any running node, and check again later,
     /// because the command may get lost.
     fn lift(&mut self, standing: Standing) {
         let running = self.nodes.iter().enumerate();
@@ -568,7 +573,8 @@ impl World {
         self.plan(self.now + LOOK_AGAIN, Change::Lift(standing));
     }
 
-    /// Lets the operator of a secured cluster do what is left to do, through any running node. A command may get lost.
+    /// Makes the operator of a secured cluster take the next pending step, through any running
+    /// node. A command may get lost.
     pub(super) fn tend_keys(&mut self) {
         let Some(keys) = self.shared.keys.clone() else {
             return;
@@ -648,7 +654,8 @@ impl World {
             .oracle
             .newest()
             .is_some_and(|state| state.data(RESTORE_KEY).is_some());
-        // Not at every turn, so that it hits different steps of the restore.
+        // The check is repeated after a random pause and not at every turn, so that the reset hits
+        // different steps of the restore.
         if !is_restoring && self.now < latest {
             let pause = self.rng.duration(TURN..=15 * TURN);
             return self.plan(self.now + pause, Change::Reset(nodes, lasts, latest));

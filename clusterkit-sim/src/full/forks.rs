@@ -1,8 +1,9 @@
-//! The run with [`Fault::RestoreMajority`](crate::Fault::RestoreMajority): most nodes continue from old copies of their
-//! directories, and the others then return with another history.
+//! The run with [`Fault::RestoreMajority`](crate::Fault::RestoreMajority): most nodes continue from
+//! old copies of their directories, and the others then return with another history.
 //!
-//! The checkers of other runs assume one history, so this run has its own: an acknowledged write that a disk still had
-//! is in the cluster or set aside with an alarm, and all replicas end equal.
+//! The checkers of other runs assume a single history, so this run has its own checks. An
+//! acknowledged write that a disk still had must be in the cluster, or be set aside with an alarm.
+//! All replicas must be equal at the end.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +25,7 @@ use crate::{Unsynced, Violation};
 /// How long the operator waits for the cluster before the next command.
 const OPERATOR_DELAY: Duration = Duration::from_secs(8);
 
-/// How many such commands a run may need.
+/// The maximum number of operator commands that a run may need.
 const COMMANDS_MAX: usize = 6;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
@@ -32,7 +33,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 /// After this time, each replica has recorded in its WAL that a write is committed.
 const CHECKPOINTED: Duration = Duration::from_millis(500);
 
-/// The checks of the world that end with the fork.
+/// The world's checks that assume a single history, and so stop at the fork.
 const NEED_ONE_HISTORY: &[Checker] = &[
     Checker::StateInvariants,
     Checker::ReplicasAgree,
@@ -138,7 +139,8 @@ impl World {
         Ok(())
     }
 
-    /// Starts `nodes` once or more, so that either history may have the later terms and incarnations.
+    /// Starts `nodes` once or more, so that either history may have the later terms and
+    /// incarnations.
     fn start_repeatedly(&mut self, nodes: &[usize]) -> Result<(), Violation> {
         loop {
             for &index in nodes {
@@ -152,7 +154,8 @@ impl World {
         }
     }
 
-    /// Returns the status of the response of `cluster`, if there is one.
+    /// Sends `request` to `cluster`, and returns the HTTP status of the response, if there is a
+    /// response.
     pub(super) fn send(
         &mut self,
         cluster: Option<ClusterKit>,
@@ -182,8 +185,9 @@ impl World {
         Ok(acknowledged)
     }
 
-    /// Starts all nodes, and does what they ask of an operator until the cluster is healthy. Some crash meanwhile.
-    /// Returns whether the operator has given up a last holder.
+    /// Starts all nodes, and does what they need from an operator until the cluster is healthy.
+    /// Some nodes crash meanwhile. Returns whether the operator has forcibly removed the last
+    /// holder of a partition's data.
     fn reunite(&mut self) -> Result<bool, Violation> {
         let mut has_forced = false;
         for index in 0..self.nodes.len() {
@@ -206,7 +210,8 @@ impl World {
             let newest = self
                 .clusters()
                 .max_by_key(|cluster| cluster.log_view().applied);
-            // A stale node returns as a new one, and no new node replaces a last holder.
+            // A stale node returns as a new member, but a new member never replaces the last holder
+            // of a partition's data.
             let state = newest
                 .as_ref()
                 .map(|cluster| Arc::clone(&cluster.log_view().state))
@@ -227,7 +232,8 @@ impl World {
         Ok(has_forced)
     }
 
-    /// Checks that the cluster has the keys that were `copied`, and that those to be `kept` are at least set aside.
+    /// Checks that the cluster has the keys in `copied`, and that the keys in `kept` are either in
+    /// the cluster or set aside.
     fn check_kept(&mut self, copied: &[String], kept: &[String]) -> Result<(), Violation> {
         Checker::LostHistoryIsSetAside.ran();
         let mut aside = String::new();

@@ -28,11 +28,11 @@ pub(super) const CURSOR_FILE: &str = "hooks.cursor";
 pub(crate) struct Recorder {
     fabric: Arc<Fabric>,
     disk: SimDisk,
-    /// Number of calls that began before the disk crashed. The process ends a moment later; until then it cannot
-    /// read which hooks were already called.
+    /// Number of calls that began before the disk crashed. The process ends a moment later; until
+    /// then it cannot read which hooks were already called.
     before_crash: AtomicUsize,
     calls: Mutex<Vec<HookCall>>,
-    /// Whether the application registered its hooks through it.
+    /// Whether the application registered its hooks through this recorder.
     used: AtomicBool,
 }
 
@@ -93,7 +93,7 @@ impl Running {
         result
     }
 
-    /// Records how the call ended. Only the first end counts.
+    /// Records how the call ended. Only the first end is recorded.
     fn ended(&self, how: CallEnd) {
         let now = self.recorder.fabric.now();
         let mut calls = self.recorder.lock();
@@ -216,7 +216,7 @@ impl Cursor {
 pub(super) struct Notes {
     pub(super) recorder: Arc<Recorder>,
     pub(super) cursor: Option<Cursor>,
-    /// The member as which the process ran.
+    /// The member id under which the process ran.
     pub(super) member: Option<RaftId>,
 }
 

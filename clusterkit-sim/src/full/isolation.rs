@@ -1,5 +1,6 @@
-//! Checks that the faults of one node stay there: every move that does not need that node ends, and every other node stays
-//! within its memory. `liveness` calls it while those faults stay.
+//! Checks that the faults of one node affect only that node: every move that does not need the node
+//! finishes, and every other node stays within its memory limit. `liveness` runs this check while
+//! those faults persist.
 
 use std::time::Duration;
 
@@ -15,13 +16,14 @@ use crate::coverage::Checker;
 /// How long the moves may take. Protected mode holds them for 10 s.
 const ENDS_WITHIN: Duration = Duration::from_secs(40);
 
-/// The pause between two looks. It is longer than the leader needs to make a plan, and a node to update its metrics.
+/// The pause between two checks. It is longer than the leader needs to make a plan, and than a node
+/// needs to update its metrics.
 const LOOK_EVERY: Duration = Duration::from_millis(600);
 
 const LOG_BYTES_METRIC: &str = "clusterkit_replica_log_bytes ";
 
 impl World {
-    /// Runs until the faults of the machine `sick` hold nothing up.
+    /// Runs until the faults of the machine `sick` no longer affect the other nodes.
     pub(super) fn check_isolation(&mut self, sick: usize) -> Result<(), Violation> {
         self.await_end_of("move-waits", |world| {
             let state = world.oracle.newest();
@@ -32,7 +34,8 @@ impl World {
         Ok(())
     }
 
-    /// Runs until `trouble` describes nothing. What it still describes after [`ENDS_WITHIN`] violates `rule`.
+    /// Runs until `trouble` returns `None`. A problem that it still describes after [`ENDS_WITHIN`]
+    /// is a violation of `rule`.
     fn await_end_of(
         &mut self,
         rule: &'static str,
@@ -51,7 +54,8 @@ impl World {
         }
     }
 
-    /// Describes a node other than `sick` whose logs take more than its memory, or that does not say how much they take.
+    /// Describes a node other than `sick` whose logs exceed its memory limit, or that does not
+    /// report their size.
     fn excess_memory(&mut self, sick: usize) -> Result<Option<String>, Violation> {
         let Some(limit) = self.shared.memory else {
             return Ok(None);
@@ -83,7 +87,8 @@ impl World {
     }
 }
 
-/// Describes a planned copy that has neither its source nor its target on `sick`, unless the operator has paused work.
+/// Describes a planned move that has neither its source nor its target on `sick`. Returns `None` if
+/// the operator has paused work.
 fn waiting_move(state: &ClusterState, sick: Option<RaftId>) -> Option<String> {
     let mut partitions = state
         .partitions_by_id()

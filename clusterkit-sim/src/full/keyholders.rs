@@ -19,8 +19,8 @@ const STRANGER: KeyId = KeyId::from_bytes([7; 32]);
 pub(super) struct KeyOracle(BTreeMap<RaftId, KeyId>);
 
 impl KeyOracle {
-    /// Checks that a node with the state `state` authenticates members, also those that it does not know yet, and
-    /// neither removed members nor unknown keys.
+    /// Checks that a node with the state `state` authenticates members, including those that it
+    /// does not know yet, and that it rejects removed members and unknown keys.
     pub(super) fn see(&mut self, state: &ClusterState, now: Duration) -> Result<(), Violation> {
         let Some(cluster) = state.cluster().filter(|_| state.is_secured()) else {
             return Ok(());

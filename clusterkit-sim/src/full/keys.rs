@@ -1,7 +1,8 @@
-//! A secured cluster: its nodes share a token, and its operator creates tokens for the clients and rotates the CA.
+//! A secured cluster: its nodes share a token, and its operator creates tokens for the clients and
+//! rotates the CA.
 //!
-//! Connections are encrypted as in production. Only the keys come from the seed: signatures with them always have the
-//! same length, so that the same seed gives the same run.
+//! Connections are encrypted as in production, except that the keys come from the seed. Signatures
+//! with these keys always have the same length, so the same seed gives the same run.
 
 use std::io;
 use std::net::IpAddr;
@@ -29,7 +30,7 @@ pub(super) struct Keys {
     pub(super) joining: Token,
     /// The token of the clients, once the operator has made it.
     clients: Mutex<Option<Token>>,
-    /// How much of its work the operator has done.
+    /// The number of steps that the operator has completed.
     done: AtomicU32,
     /// When the operator rotates the CA, and for how long the previous one is still trusted.
     replaces: (Duration, Duration),
@@ -45,7 +46,7 @@ enum Step {
 }
 
 impl Keys {
-    /// Returns the keys of a run whose cluster is secured.
+    /// Decides at random whether the cluster of a run is secured, and returns its keys if it is.
     pub(super) fn draw(mut rng: Rng) -> Option<Self> {
         if !rng.chance(SECURED_PERMILLE) {
             return None;
@@ -70,12 +71,14 @@ impl Keys {
             .copied()
     }
 
-    /// Returns whether the operator has to make a token before clients can rely on theirs.
+    /// Returns whether the operator still has to create a token before the clients can rely on
+    /// their token.
     pub(super) fn lacks_token(&self) -> bool {
         self.next() == Some(Step::Token)
     }
 
-    /// Returns whether the operator has something to do at `now`. Returns `None` if everything is done.
+    /// Returns whether the operator has something to do at `now`. Returns `None` if everything is
+    /// done.
     pub(super) fn is_due(&self, now: Duration) -> Option<bool> {
         let due = |step| step == Step::Token || now >= self.replaces.0;
         self.next().map(due)
@@ -114,12 +117,12 @@ pub(super) fn seed(rng: &mut Rng) -> [u8; 32] {
     seed
 }
 
-/// The network of a client. The port of a secured cluster asks for the token of the clients.
+/// The network of a client. The port of a secured cluster requires the clients' token.
 #[derive(Debug)]
 pub(super) struct ClientNetwork {
     pub(super) plain: Arc<SimNetwork>,
     pub(super) keys: Option<Arc<Keys>>,
-    /// The port of the cluster. Applications have others, without encryption.
+    /// The port of the cluster. Applications use other ports, without encryption.
     pub(super) port: u16,
     pub(super) seed: [u8; 32],
 }

@@ -1,5 +1,5 @@
-//! Draws the runs whose faults stay: random faults, or a sequence that independent draws would hardly ever make.
-//! `liveness` runs and checks them.
+//! Draws the runs with lasting faults. These are either random faults, or a scene: a sequence that
+//! independent draws would hardly ever produce. `liveness` runs and checks these runs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,16 +13,19 @@ use super::scenes::{FAULTS_BEGIN, LONG, millis};
 use crate::schedule::crash;
 use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduledFault, Side};
 
-/// Number of suitable runs in a thousand whose faults stay, and how many in a thousand of those get a scene.
+/// How many of a thousand suitable runs have lasting faults, and how many of a thousand of those
+/// get a scene.
 const STAY_PERMILLE: u32 = 300;
 const SCENE_PERMILLE: u32 = 400;
 
-/// How many in a thousand suitable runs have a memory limit, whether their faults stay or not. It is as small as the records of
-/// the clients, so the nodes also compact their WALs under load.
+/// How many of a thousand suitable runs have a memory limit, whether their faults last or not. The
+/// limit is as small as the records of the clients, so the nodes also compact their WALs under
+/// load.
 const MEMORY_PERMILLE: u32 = 400;
 const MEMORY_BYTES: u32 = 16 << 10;
 
-/// With these faults, the world cannot tell at one moment which nodes will have the data and the votes.
+/// With these faults, the world cannot predict at a single moment which nodes will have the data
+/// and the votes.
 const UNSUITABLE: &[FaultKind] = &[
     FaultKind::LoseCopy,
     FaultKind::CopyDirectory,
@@ -41,16 +44,17 @@ const SCRIPTED: [FaultKind; 4] = [
     FaultKind::MixedBuilds,
 ];
 
-/// What the world knows about the faults that stay.
+/// What the world knows about the lasting faults.
 #[derive(Default)]
 pub(super) struct Lasting {
-    /// The machines outside the quorum with their addresses, while their faults stay.
+    /// The machines outside the quorum with their addresses, while their faults last.
     pub(super) outside: Option<BTreeMap<usize, IpAddr>>,
     /// The numbers of those nodes. The schedule does not say how long their faults last.
     pub(super) prolonged: Vec<u32>,
-    /// The voters that each machine has known last.
+    /// The last set of voters that each machine knew.
     pub(super) voters: BTreeMap<usize, Vec<RaftId>>,
-    /// Whether a primary has waited for a replica to compare its log with. It may give that one up, with an alarm.
+    /// Whether a primary has waited for a replica to compare its log with. The primary may give
+    /// that replica up, with an alarm.
     pub(super) was_awaited: bool,
     /// The machine whose data directory was deleted, and when the status must show that.
     pub(super) deleted: Option<(usize, Duration)>,
@@ -70,7 +74,8 @@ pub(super) fn is_scripted(ScheduledFault { fault, .. }: &ScheduledFault) -> bool
     SCRIPTED.contains(&fault.kind()) || fault.lasts() >= Some(LONG)
 }
 
-/// Returns `drawn`, in some runs with a memory limit, and in some with the fault `stay` at its end.
+/// Returns `drawn`. In some runs it adds a memory limit, and in some it adds the fault `stay` at
+/// the end.
 pub fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     if nodes < 3 || drawn.faults().iter().any(is_scripted) {
         return drawn;
@@ -90,7 +95,8 @@ pub fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     FaultSchedule::new(faults)
 }
 
-/// Returns the suitable ones of `faults` or a scene, and then the fault `stay`.
+/// Returns the suitable faults of `faults`, or a scene instead of them, followed by the fault
+/// `stay`.
 fn staying(rng: &mut Rng, nodes: u32, mut faults: Vec<ScheduledFault>) -> Vec<ScheduledFault> {
     let is_unsuitable = |ScheduledFault { fault, .. }: &ScheduledFault| {
         UNSUITABLE.contains(&fault.kind())
@@ -116,7 +122,8 @@ fn staying(rng: &mut Rng, nodes: u32, mut faults: Vec<ScheduledFault>) -> Vec<Sc
     faults
 }
 
-/// In each scene, the fault of the last node ends last, and so stays.
+/// Draws a scene. In each scene, the fault of the node `last` ends last, so it becomes the lasting
+/// fault.
 fn scene(rng: &mut Rng, nodes: u32) -> Vec<ScheduledFault> {
     let mut others = Vec::from_iter(1..=nodes);
     rng.shuffle(&mut others);
@@ -140,7 +147,7 @@ fn scene(rng: &mut Rng, nodes: u32) -> Vec<ScheduledFault> {
             faults.extend(others.iter().map(handover));
             faults.push((1, crash(last, gap)));
         }
-        // The nodes stop in turn.
+        // The nodes stop one after another.
         1 => {
             for (turn, &node) in (0..).zip(others.iter().chain([&last])) {
                 let lasts = gap * (nodes + u32::from(node == last) - turn);
@@ -167,7 +174,7 @@ fn scene(rng: &mut Rng, nodes: u32) -> Vec<ScheduledFault> {
                 },
             ));
         }
-        // A node joins beside a disk that has filled at once.
+        // A node joins while another node's disk has suddenly filled up.
         5 => {
             let lasts = gap * 4;
             faults.push((0, Fault::FullDisk { node: last, lasts }));

@@ -1,4 +1,5 @@
-//! Checks that writes stop waiting for a slow node, and that no other one is called slow. `slow_nodes` draws the fault.
+//! Checks that writes stop waiting for a slow node, and that no other node is reported as slow.
+//! `slow_nodes` draws the fault.
 
 use std::time::Duration;
 
@@ -12,17 +13,19 @@ use super::world::World;
 use crate::coverage::{Cause, Checker};
 use crate::{Fault, ScheduledFault, Violation};
 
-/// So long after a node has turned slow, writes must be fast again.
+/// Writes must be fast again this long after a node has become slow.
 const BYPASSED_WITHIN: Duration = Duration::from_secs(10);
 
-/// A write on new connections is faster than this, and one that waits for a drawn fault is slower.
+/// A write on new connections is faster than this, and a write that an injected fault delays is
+/// slower.
 const WRITE_MAX: Duration = Duration::from_millis(70);
 
-/// Fewer than one write in so many may be delayed.
+/// Fewer than one in this many writes may be delayed.
 const DELAYED_ONE_IN: usize = 20;
 
 impl World {
-    /// Runs the world until the slow node must have been bypassed, and then writes through the other nodes.
+    /// Runs the world until the slow node must have been bypassed, and then writes through the
+    /// other nodes.
     pub(super) fn check_slow_node_bypassed(&mut self) -> Result<(), Violation> {
         let checker = Checker::SlowNodeIsBypassed;
         let Some(slow) = SlowFault::of(&self.faults).filter(|_| self.shared.has_slow_node) else {
@@ -41,7 +44,7 @@ impl World {
             checker.skip(Cause::Restore);
             return Ok(());
         }
-        // Of two replicas, none is spare.
+        // With only two replicas, neither can be bypassed.
         if self
             .oracle
             .newest()
@@ -65,7 +68,7 @@ impl World {
             .newest()
             .and_then(|state| state.slow_node())
             .map(|found| found.resource);
-        // No write waits for the disk of a store in memory.
+        // With an in-memory store, no write waits for the disk.
         let is_noticeable = slow.resource != Resource::Disk
             || self
                 .oracle
@@ -94,7 +97,8 @@ impl World {
         Err(Violation::new(checker.name(), detail, self.now))
     }
 
-    /// Checks that a fault has slowed the node that the cluster calls slow. One pause, or a fault of all nodes, is none.
+    /// Checks that a fault has slowed the node that the cluster reports as slow. A single pause, or
+    /// a fault of all nodes, does not qualify.
     pub(super) fn check_fast_nodes_stay(&self) -> Result<(), Violation> {
         let named = self
             .oracle
@@ -107,7 +111,7 @@ impl World {
             | Fault::SlowLink { node, .. }
             | Fault::Late { node, .. }
             | Fault::Starve { node, .. } => number(&name) == Some(node),
-            // If it stays, every fsync takes seconds.
+            // If this fault is a lasting one, every fsync takes seconds.
             Fault::HungDisk { node, .. } => {
                 number(&name) == Some(node) && self.lasting.prolonged.contains(&node)
             }

@@ -1,8 +1,10 @@
-//! Faults that stay, after TigerBeetle's liveness mode: a quorum that has the data must serve without the other nodes.
+//! Lasting faults, modelled on TigerBeetle's liveness mode: a quorum that has the data must serve
+//! without the other nodes.
 //!
-//! At the fault `stay`, the world chooses that quorum. Its faults end as scheduled. Those of the other nodes, and the
-//! settings of the operator, last until every partition has taken a write through every ready node. The run then ends as
-//! usual, so the other checks see those nodes return.
+//! At the fault `stay`, the world chooses that quorum. The faults of its nodes end as scheduled.
+//! The faults of the other nodes, and the settings of the operator, last until every partition has
+//! accepted a write through every ready node. The run then ends as usual, so the other checks see
+//! those nodes return.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,7 +36,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(500);
 /// How long each fsync takes on a disk that keeps hanging.
 const HUNG_FSYNC: Duration = Duration::from_secs(8);
 
-/// Returns the machine whose fault `change` ends, if that fault can stay.
+/// Returns the machine whose fault is ended by `change`, if that fault can be a lasting one.
 const fn repaired_machine(change: &Change) -> Option<usize> {
     match change {
         Change::Start(index)
@@ -49,7 +51,7 @@ const fn repaired_machine(change: &Change) -> Option<usize> {
 }
 
 impl World {
-    /// Returns `change`, unless it would end a fault that stays.
+    /// Returns `change`, unless it would end a lasting fault. Such a change is deferred.
     pub(super) fn unless_deferred(&mut self, change: Change) -> Option<Change> {
         let Some(outside) = &self.lasting.outside else {
             return Some(change);
@@ -71,7 +73,8 @@ impl World {
         None
     }
 
-    /// Leaves as many machines with faults outside the quorum as it can spare, those whose faults end last first.
+    /// Leaves as many faulty machines outside the quorum as the cluster can spare. It begins with
+    /// the machines whose faults end last.
     pub(super) fn keep_faults(&mut self) {
         if !self.shared.has_lasting_faults {
             return;
@@ -106,7 +109,8 @@ impl World {
         self.lasting.prolonged = numbers;
     }
 
-    /// Returns whether the other machines have a quorum, every acknowledged write, and room for `min_in_sync` replicas.
+    /// Returns whether the other machines have a quorum, every acknowledged write, and room for
+    /// `min_in_sync` replicas.
     fn can_spare(&self, outside: &BTreeMap<usize, IpAddr>, impaired: &[RaftId]) -> bool {
         let Some(state) = self.oracle.newest().filter(|state| state.is_placed()) else {
             return false;
@@ -123,7 +127,8 @@ impl World {
         });
         let has_data = state.partitions_by_id().all(|(id, partition)| {
             let eligible = state.eligible_replicas(id).iter().copied();
-            // The outside may still take writes without a member that has a fault of its own.
+            // The nodes outside the quorum may still accept writes, without a member of the quorum
+            // that has a fault of its own.
             let others = partition
                 .members()
                 .filter(|node| !inside.contains(node) && state.is_live(*node));
@@ -154,7 +159,7 @@ impl World {
         }
     }
 
-    /// Waits until the cluster serves in spite of the faults that stay, and then ends them.
+    /// Waits until the cluster serves in spite of the lasting faults, and then ends these faults.
     pub(super) fn check_liveness(&mut self) -> Result<(), Violation> {
         let checker = Checker::QuorumServes;
         let begun = self.now;
@@ -167,7 +172,7 @@ impl World {
                 checker.ran();
                 break;
             };
-            // Even then, the status must have shown the failures.
+            // Even if an exception applies, the status must have had time to show the failures.
             if let Some(cause) = self
                 .exception()
                 .filter(|_| self.now > begun + SHOWN_WITHIN * 3 / 2)
@@ -205,7 +210,8 @@ impl World {
         self.turn()
     }
 
-    /// Returns the act of the operator because of which partitions need not serve. The manual's page "Guarantees" lists them.
+    /// Returns the operator's action that excuses partitions from serving, if there is one. The
+    /// manual's page "Guarantees" lists these actions.
     fn exception(&self) -> Option<Cause> {
         let state = self.oracle.newest()?;
         if state.is_paused(Work::Repair) {
@@ -221,7 +227,8 @@ impl World {
         }
     }
 
-    /// Writes to every partition through every ready node. Returns a failure, or a node of the quorum that is not ready.
+    /// Writes to every partition through every ready node. Returns a description of a failed write,
+    /// or of a node of the quorum that is not ready.
     fn probe(&mut self, outside: &BTreeMap<usize, IpAddr>) -> Result<Option<String>, Violation> {
         let mut ready = Vec::new();
         let mut unready = None;
@@ -243,7 +250,8 @@ impl World {
         Ok(unready.or_else(|| results.into_iter().find_map(Result::err)))
     }
 
-    /// Writes to every partition through each of `nodes`. Returns how long each write took, or why it failed.
+    /// Writes to every partition through each of `nodes`. Returns how long each write took, or why
+    /// it failed.
     pub(super) fn write_everywhere(
         &mut self,
         nodes: &[Arc<View>],

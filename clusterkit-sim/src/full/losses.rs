@@ -1,6 +1,8 @@
-//! Judges the checks that a loss of data can fail, partition by partition. `durability` says which losses the faults excuse.
+//! Evaluates, partition by partition, the checks that can fail because of a data loss. `durability`
+//! says which losses the faults excuse.
 //!
-//! Such a check also runs in an excused partition. A failure there proves a loss, which the cluster must show as an alarm.
+//! Such a check also runs in an excused partition. A failure there proves a loss, which the cluster
+//! must show as an alarm.
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit_core::id::PartitionId;
@@ -11,7 +13,7 @@ use crate::Violation;
 use crate::check::History;
 use crate::coverage::Checker;
 
-/// The rule that is broken, and how.
+/// The result of a check. An error names the violated rule, and describes the violation.
 pub type Verdict = Result<(), (&'static str, String)>;
 
 impl SimClient {
@@ -20,7 +22,8 @@ impl SimClient {
         self.verdicts().excuses.partition(key)
     }
 
-    /// Returns whether `partition` must have all its writes, and counts `checker` as run or skipped accordingly.
+    /// Returns whether `partition` must have all its writes, and counts `checker` as run or skipped
+    /// accordingly.
     #[doc(hidden)]
     pub fn is_intact(&self, checker: Checker, partition: PartitionId) -> bool {
         let cause = self.verdicts().excuses.cause_in(partition);
@@ -31,7 +34,8 @@ impl SimClient {
         cause.is_none()
     }
 
-    /// Returns the `verdict` of `checker` on `partition`. If the faults excuse a failure, records the loss instead.
+    /// Returns the `verdict` of `checker` on `partition`. If the faults excuse a failure, records
+    /// the loss instead.
     #[doc(hidden)]
     pub fn judge(&self, checker: Checker, partition: PartitionId, verdict: Verdict) -> Verdict {
         if self.is_intact(checker, partition) {
@@ -43,7 +47,8 @@ impl SimClient {
         Ok(())
     }
 
-    /// Records the excused partitions in which `history` fails `check`. It must pass with all excuses applied.
+    /// Records the excused partitions in which `history` fails `check`. The history must pass when
+    /// all excuses are applied.
     #[doc(hidden)]
     pub fn find_losses(
         &self,

@@ -2,9 +2,9 @@
 //!
 //! Every process runs on a single-threaded tokio runtime. Its time advances only when the world
 //! drives the machine. A machine with a drifting clock gets more or less time than has passed. A
-//! paused machine gets none, and catches up when it continues. A crash drops the runtime with
-//! everything in it. Disk and network refuse the old process before that, so values that are
-//! dropped late have no effect.
+//! paused machine gets no time, and catches up when it resumes. A crash drops the runtime with
+//! everything in it. The disk and the network reject the old process before that, so values that
+//! are dropped late have no effect.
 
 use std::future::Future;
 use std::time::Duration;
@@ -83,7 +83,7 @@ impl Machine {
         };
         process.local += passed;
         let until = process.base + whole(process.local);
-        // Created within the runtime, because the timer belongs to it.
+        // The sleep is created inside the runtime, because its timer belongs to that runtime.
         let turn = async { tokio::time::sleep_until(until).await };
         process.runtime.block_on(turn);
     }
@@ -95,7 +95,8 @@ impl Machine {
         }
     }
 
-    /// Enters the runtime of the process, so that code of the embedded node reads its clock.
+    /// Enters the runtime of the process, so that code of the embedded node reads the clock of this
+    /// machine.
     pub(crate) fn enter(&self) -> Option<EnterGuard<'_>> {
         let process = self.process.as_ref()?;
         Some(process.runtime.enter())
@@ -107,7 +108,8 @@ impl Machine {
         process.map_or(Duration::ZERO, |process| whole(process.local))
     }
 
-    /// Returns whether its clock has stood still within the last `time`.
+    /// Returns whether the machine's clock has stood still, because of a suspend, within the last
+    /// `time`.
     pub(crate) fn has_slept_within(&self, time: Duration) -> bool {
         self.woke_at.is_some_and(|at| self.driven < at + time)
     }
@@ -121,7 +123,7 @@ impl Machine {
         self.paused
     }
 
-    /// Returns whether its process may not have shown yet what it did before a pause.
+    /// Returns whether the process may not have published yet what it did before a pause.
     pub(crate) const fn is_late(&self) -> bool {
         self.is_late
     }
@@ -143,7 +145,7 @@ impl Machine {
         self.is_late = true;
     }
 
-    /// Continues the machine. Its clock jumps, and its timers are late.
+    /// Resumes the machine after a pause. Its clock jumps, and its timers are late.
     pub fn resume(&mut self) {
         self.paused = false;
         let owed = std::mem::take(&mut self.owed);
@@ -158,8 +160,8 @@ impl Machine {
             .block_on(async { tokio::time::advance(jump).await });
     }
 
-    /// Continues the machine after a suspend, which its monotonic clock and its timers do not count. Returns how long
-    /// that was.
+    /// Resumes the machine after a suspend, which its monotonic clock and its timers do not count.
+    /// Returns the duration of the suspend.
     pub fn wake(&mut self) -> Duration {
         let slept = std::mem::take(&mut self.owed);
         (self.paused, self.woke_at) = (false, Some(self.driven));

@@ -1,8 +1,8 @@
 //! The full level: the complete product on simulated machines, from one seed.
 //!
-//! Every node is a [`Program`] with its embedded node: `clusterkit`, the Raft layer on redb, HTTP and
-//! the hooks. Clients use `clusterkit-client`. Only their interfaces to the machine ([`clusterkit::options::Environment`],
-//! [`clusterkit::disk`]) are replaced:
+//! Every node is a [`Program`] with its embedded node: `clusterkit`, the Raft layer on redb, HTTP
+//! and the hooks. Clients use `clusterkit-client`. Only their interfaces to the machine
+//! ([`clusterkit::options::Environment`], [`clusterkit::disk`]) are replaced:
 //!
 //! - time: each machine has a single-threaded tokio runtime (`machine`), whose time the world
 //!   advances in turns of [`TURN`]. Timers follow a drifting clock. A paused process finds its
@@ -13,14 +13,14 @@
 //! - randomness: node identities and everything else come from the seed. `fastrand`, which the Raft
 //!   layer, the client and retries use, is seeded for the thread of a run. The randomness inside
 //!   tokio (which task a `watch` wakes first, which branch of a `select!` is polled first) can be
-//!   seeded only in builds with `--cfg tokio_unstable`, as are all in this repository. Other builds
-//!   run the same worlds, but may repeat them with small differences.
+//!   seeded only in builds with `--cfg tokio_unstable`, which all builds in this repository use.
+//!   Other builds run the same worlds, but may repeat them with small differences.
 //!
-//! This level does not use turmoil, which cannot pause a process, drift its timers, or retransmit what a network
-//! partition held back.
+//! This level does not use turmoil, which cannot pause a process, drift its timers, or retransmit
+//! what a network partition held back.
 //!
-//! `world` injects the faults, and `oracle` checks every node after every turn. [`Simulation`] runs the program of a
-//! user.
+//! `world` injects the faults, and `oracle` checks every node after every turn. [`Simulation`] runs
+//! a user's application.
 
 mod answers;
 pub(crate) mod availability;

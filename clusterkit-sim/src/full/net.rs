@@ -37,7 +37,7 @@ impl Names {
         self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets `name` resolve to `hosts`.
+    /// Makes `name` resolve to `hosts`.
     pub(crate) fn set(&self, name: &str, hosts: Vec<IpAddr>) {
         self.lock().insert(String::from(name), hosts);
     }
@@ -51,7 +51,8 @@ impl Names {
     }
 }
 
-/// The name that resolves to all nodes of a cluster, like that of a headless service.
+/// The name that resolves to all nodes of a cluster, like the name of a headless service in
+/// Kubernetes.
 pub(crate) const CLUSTER_NAME: &str = "cluster.sim";
 
 /// Returns the host name of node `number`.

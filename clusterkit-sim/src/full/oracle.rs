@@ -1,7 +1,8 @@
-//! [`Oracle`]: checks what must hold at every step: valid and equal states, one leader per term, one primary per epoch.
+//! [`Oracle`]: checks what must hold at every step: valid and equal states, one leader per term,
+//! one primary per epoch.
 //!
-//! It checks a node whenever the node has published a new view. The checkers of [`crate::check`] verify the history of
-//! the clients at the end.
+//! It checks a node whenever the node has published a new view. The checkers of [`crate::check`]
+//! verify the history of the clients at the end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::coverage::Checker;
 /// Number of states that are kept for comparison.
 const STATES_KEPT: usize = 256;
 
-/// What the nodes have shown so far.
+/// What the views of the nodes have shown so far.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
     cluster: Option<ClusterId>,
@@ -35,12 +36,13 @@ pub(crate) struct Oracle {
     /// For each term: the applied index when its leader was first seen, and the start of its
     /// leadership by the leader's clock.
     leaderships: BTreeMap<u64, (LogIndex, UnixMillis)>,
-    /// The term of a leader that has ended. It may have committed entries that no check saw.
+    /// The term of a leader whose process has ended. That leader may have committed entries that no
+    /// check saw.
     unseen: Option<u64>,
 }
 
 impl Oracle {
-    /// Records what a current or recent leader shows of the log.
+    /// Records what the view of a current or recent leader shows about the Raft log.
     pub(crate) fn see_leader(&mut self, view: &View) {
         self.committed = self.committed.max(view.committed);
         self.keep_newest(&view.state);
@@ -59,7 +61,7 @@ impl Oracle {
         self.unseen = self.unseen.filter(|&unseen| !is_leader || term <= unseen);
     }
 
-    /// Records that the leader of `term` has ended.
+    /// Records that the process of the leader of `term` has ended.
     pub(crate) fn miss_leader(&mut self, term: u64) {
         self.unseen = self.unseen.max(Some(term));
     }
@@ -104,7 +106,8 @@ impl Oracle {
         }
     }
 
-    /// Checks what `node` shows. `leader_waits`: whether the leader may have sent a commit that it does not show yet.
+    /// Checks the view of `node`. `leader_waits` says whether the leader may have sent a commit
+    /// that its own view does not show yet.
     pub(crate) fn see(
         &mut self,
         node: RaftId,
@@ -126,15 +129,16 @@ impl Oracle {
             return Ok(());
         }
         self.keys.see(&view.state, at)?;
-        // A node can lead before its start has ended. Until then no check sees it, but the others apply what it
-        // commits.
+        // A node can be the leader before it has finished starting. Until then no check sees it,
+        // but the other nodes apply what it commits.
         let is_shown = self.leaders.contains_key(&view.leadership.term);
         if self.unseen.is_some() || !is_shown || leader_waits {
             self.committed = self.committed.max(view.applied);
         } else {
             Checker::AppliedIsCommitted.ran();
         }
-        // A follower learns of a commit from the leader, so the leader has shown it before.
+        // A follower learns of a commit from the leader, so the leader's view has shown that commit
+        // earlier.
         if view.applied > self.committed {
             let applied = view.applied;
             let committed = self.committed;
@@ -217,7 +221,8 @@ impl Oracle {
     }
 }
 
-/// Checks that no failure has left fewer nodes that take data than `min_in_sync`: writes would then need fewer disks.
+/// Checks that no failure has left fewer than `min_in_sync` nodes that accept replicas. Writes
+/// would then be acknowledged by fewer disks.
 fn check_evictions(
     earlier: &ClusterState,
     state: &ClusterState,

@@ -1,9 +1,9 @@
 //! Records which process held which ownership token, in virtual time.
 //!
-//! The world asks a process for its tokens after each new view, every few turns, and in every turn of a shutdown.
-//! A token counts from its grant until it expires by the clock of its machine, also while the process is paused.
-//! It ends earlier if the process learns that it is not the primary any more, or dies.
-//! [`crate::check::owners`] checks the record.
+//! The world asks a process for its tokens after each new view, every few turns, and in every turn
+//! of a shutdown. A token is valid from its grant until it expires by the clock of its machine,
+//! even while the process is paused. It ends earlier if the process learns that it is not the
+//! primary any more, or dies. [`crate::check::owners`] checks the record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,8 +32,8 @@ pub(super) struct Asked<'a> {
     /// Time on its clock since its start, and the error of the clock in parts per million.
     pub(super) local: Duration,
     pub(super) ppm: i32,
-    /// Whether its lease may be older than that clock says, because of a suspend. Its tokens then count only while it
-    /// shows them.
+    /// Whether the process's lease may be older than its clock says, because of a suspend. Its
+    /// tokens then count as valid only while the process returns them.
     pub(super) has_slept: bool,
 }
 
@@ -59,8 +59,8 @@ impl Tokens {
                 until,
             };
             match self.open.get_mut(&key) {
-                // Also a token that was renewed late, because no other node may have had one in
-                // between.
+                // This also extends a token that was renewed late, because no other node may have
+                // had a token in between.
                 Some(known) if known.epoch == claim.epoch && known.node == claim.node => {
                     known.until = known.until.max(until);
                 }
@@ -72,8 +72,8 @@ impl Tokens {
         }
     }
 
-    /// Ends the tokens that `state` contradicts. The process on `index` has applied it, but is paused and cannot be
-    /// asked.
+    /// Ends the tokens that `state` contradicts. The process on `index` has applied that state, but
+    /// is paused and cannot be asked.
     pub(super) fn learned(&mut self, index: usize, state: &ClusterState, now: Duration) {
         let is_over = |partition: PartitionId, claim: &PrimaryClaim| {
             let record = state.partition(partition);

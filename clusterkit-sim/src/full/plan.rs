@@ -1,4 +1,5 @@
-//! [`Plan`]: the application and the faults of one run. `simulation` makes the plan for the program of a user.
+//! [`Plan`]: the application and the faults of one run. `simulation` makes the plan for a user's
+//! application.
 
 use super::external::EtcdSite;
 use super::program::Cast;
@@ -16,7 +17,7 @@ pub struct Setting<'a> {
     pub nodes: u32,
     /// The number of zones, or 0.
     pub zones: u32,
-    /// The faults, if the options of the run give them.
+    /// The faults, if the options of the run specify them.
     pub faults: Option<FaultSchedule>,
 }
 
@@ -39,7 +40,7 @@ pub struct Plan {
     pub cast: Cast,
     /// The faults.
     pub faults: FaultSchedule,
-    /// The control plane, unless that is Raft.
+    /// The etcd control plane, or `None` if the run uses Raft.
     pub etcd: Option<Box<dyn EtcdSite>>,
 }
 
@@ -52,7 +53,7 @@ pub fn run_as(
     options: RunOptions,
     plan: impl FnOnce(Setting<'_>) -> Plan + Send + 'static,
 ) -> SeedReport {
-    // A new thread, so that its random numbers depend only on the seed.
+    // The run gets a new thread, so that its thread-local random numbers depend only on the seed.
     let running = std::thread::Builder::new()
         .name(format!("seed-{seed}"))
         .spawn(move || World::new(seed, options, plan).run());

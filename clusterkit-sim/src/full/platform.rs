@@ -1,6 +1,8 @@
-//! A container platform that rolls, scales and reclaims the nodes while the clients work: [`crate::Fault::Platform`].
+//! A container platform that rolls, scales and reclaims the nodes while the clients work:
+//! [`crate::Fault::Platform`].
 //!
-//! It knows only readiness and the grace period, and no operator helps. Only a reclaimed machine excuses a write of unknown outcome.
+//! The platform knows only readiness and the grace period, and no operator helps. Only a reclaimed
+//! machine excuses a write of unknown outcome.
 
 mod accidents;
 mod releases;
@@ -24,13 +26,14 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// The interval of readiness probes, and of the requests of `clusterkit prestop`.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The number of rollouts, changes of the size and reclaimed machines in a run.
+/// The number of steps in a run. Each step is a rollout, a scaling or a reclaimed machine.
 const STEPS: usize = 3;
 
 const PODS_MAX: u64 = 7;
 
 impl World {
-    /// Runs the steps of the platform, if the run has one. Checks that the cluster then has no dead member.
+    /// Runs the steps of the platform, if the run has one. Checks that the cluster then has no dead
+    /// member.
     pub(super) fn play_platform(&mut self) -> Result<(), Violation> {
         let Some(platform) = self.shared.platform else {
             return Ok(());
@@ -100,7 +103,8 @@ impl World {
         self.wait_for("a pause", |world| world.now >= end)
     }
 
-    /// Runs on etcd also crash many nodes at once. Nothing restarts a deleted pod, so that would destroy all replicas.
+    /// Waits until the faults of a run on etcd have ended. Such runs also crash many nodes at once.
+    /// Nothing restarts a deleted pod, so deleting pods in that time would destroy all replicas.
     fn await_end_of_faults(&mut self) -> Result<(), Violation> {
         if self.shared.on_etcd.is_some() {
             self.pause(self.faults.ends_at().saturating_sub(self.now))?;
@@ -124,7 +128,8 @@ impl World {
         Vec::from_iter((0..self.nodes.len()).filter(|&index| !self.nodes[index].retired))
     }
 
-    /// Returns whether the machines of the pods may leave no way to spread three replicas, or five voters.
+    /// Returns whether the pods may be so distributed over the machines that three replicas, or
+    /// five voters, cannot be spread.
     pub(super) fn is_crowded(&self) -> bool {
         let machines = self.shared.machines;
         (0..machines).any(|machine| {
@@ -181,7 +186,8 @@ impl World {
         Ok(())
     }
 
-    /// Takes the machine of a pod away without a warning, with its disk, if the cluster says that a node may fail.
+    /// Takes away the machine of a pod, with its disk and without a warning, if the cluster can
+    /// tolerate the failure of a node.
     fn reclaim(&mut self, platform: Platform, index: usize) -> Result<(), Violation> {
         self.wait_for("a cluster at rest", |world| world.trouble().is_none())?;
         let factor = self
@@ -262,7 +268,8 @@ impl World {
         self.await_ended(&Vec::from_iter(deleted))
     }
 
-    /// Waits until the `deleted` pods have ended. None may need its whole grace period.
+    /// Waits until the `deleted` pods have exited. It is a violation if a pod needs its whole grace
+    /// period.
     fn await_ended(&mut self, deleted: &[usize]) -> Result<(), Violation> {
         let kill_at = self.now + GRACE;
         while let Some(node) = deleted

@@ -1,4 +1,4 @@
-//! Draws the write policy of a run, and checks that the primaries end in their zones.
+//! Draws the write policy of a run, and checks that the primaries end up in their preferred zones.
 
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ use super::scenes::millis;
 use crate::coverage::Checker;
 use crate::{Fault, FaultSchedule, Rng, ScheduledFault, Violation};
 
-/// Number of runs in a thousand with a policy, and how many in a thousand of those change it amid the faults.
+/// How many of a thousand runs have a policy, and how many of a thousand of those change it during
+/// the faults.
 const POLICY_PERMILLE: u32 = 400;
 const CHANGE_PERMILLE: u32 = 250;
 
-/// Returns `drawn`, in some runs with a policy that is set before most faults begin.
+/// Returns `drawn`. In some runs it adds a policy, which is set before most faults begin.
 pub fn draw(rng: &mut Rng, drawn: FaultSchedule) -> FaultSchedule {
     if !rng.chance(POLICY_PERMILLE) {
         return drawn;
@@ -54,7 +55,7 @@ pub(super) fn of(quorum: bool, zones: bool) -> WritePolicy {
     } else {
         Vec::new()
     });
-    // The lowest limit, in the same runs.
+    // The runs with primary zones also get the lowest rate limit for moves.
     policy.move_bytes_per_second = Some(if zones { 1_000_000 } else { 0 });
     policy
 }

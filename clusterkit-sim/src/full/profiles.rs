@@ -1,6 +1,8 @@
-//! The timing profile of the nodes. Most runs use `fast`, which fits more failovers into the same time.
+//! The timing profile of the nodes. Most runs use `fast`, which fits more failovers into the same
+//! time.
 //!
-//! The choice is a line of the fault schedule, so a stored schedule keeps its profile, and shrinking shows whether it matters.
+//! The choice is a line of the fault schedule, so a stored schedule keeps its profile, and
+//! shrinking shows whether it matters.
 
 use std::time::Duration;
 
@@ -13,15 +15,17 @@ use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduledFault};
 /// Number of runs in a thousand with the default profile.
 const DEFAULT_PERMILLE: u32 = 200;
 
-/// Faults are drawn for the lease of `fast`. They are stretched by this factor, so that many outlast the longer lease.
+/// Faults are drawn for the lease of `fast`. They are stretched by this factor, so that many
+/// outlast the longer lease.
 const STRETCH: u32 = 3;
 
-/// Returns `drawn`, in some runs adapted to the default profile.
+/// Returns `drawn`. In some runs it adapts the schedule to the default profile.
 pub fn draw(rng: &mut Rng, drawn: FaultSchedule) -> FaultSchedule {
     if !rng.chance(DEFAULT_PERMILLE) || drawn.has(FaultKind::MixedProfiles) {
         return drawn;
     }
-    // A long fault demands service at its end, so no fault may become one.
+    // The cluster must serve at the end of a long fault, so stretching must not turn any fault into
+    // a long one.
     let longest = drawn
         .faults()
         .iter()
@@ -45,7 +49,7 @@ pub fn draw(rng: &mut Rng, drawn: FaultSchedule) -> FaultSchedule {
     FaultSchedule::new([profile].into_iter().chain(stretched).collect())
 }
 
-/// Returns the profiles from which a process that starts at `now` draws its own.
+/// Returns the profiles from which a process that starts at `now` draws its profile.
 pub(super) fn at(faults: &FaultSchedule, now: Duration) -> &'static [Profile] {
     let mixes = |scheduled: &ScheduledFault| {
         scheduled.fault.kind() == FaultKind::MixedProfiles && scheduled.at <= now

@@ -1,6 +1,6 @@
 //! [`Program`]: what the nodes and clients of a run execute, and which invariants must hold.
 //!
-//! [`Process`] and [`SimClient`] are its access to the simulated machines.
+//! [`Process`] and [`SimClient`] give the application access to the simulated machines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -33,26 +33,28 @@ use crate::{Fault, FaultKind, FaultSchedule, OpenChecks, Rng, Violation};
 
 /// Port of the embedded node.
 pub const HTTP_PORT: u16 = 8_080;
-/// Timeout for joining. After it the application ends and is started again.
+/// The timeout for joining. When it expires, the application exits and is started again.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why an application failed.
 pub type ProgramError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The application under test: what runs on every node of a cluster, its clients and its invariants.
+/// The application under test: what runs on every node of a cluster, its clients and its
+/// invariants.
 ///
-/// One value serves the whole run: all nodes and clients call methods of the same value, in one thread. So the data
-/// that they store in it (behind a `Mutex`) is a consistent snapshot of the whole simulation, on which invariants can
-/// be checked.
+/// One value serves the whole run: all nodes and clients call methods of the same value, in one
+/// thread. So the data that they store in it (behind a `Mutex`) is a consistent snapshot of the
+/// whole simulation, on which invariants can be checked.
 ///
-/// Code that runs in it must take time, randomness, files and connections from [`Process`] and
+/// The application's code must take time, randomness, files and connections from [`Process`] and
 /// [`SimClient`]. Otherwise the same seed gives different runs. Timers of tokio are part of the
 /// simulation.
 #[doc(alias = "Application")]
 #[async_trait]
 pub trait Program: Send + Sync + 'static {
-    /// Runs one process of the application, from the boot of its machine until [`Process::stopped`] returns because the
-    /// operator stops it. A process that exits on its own is restarted after a moment, as by a supervisor.
+    /// Runs one process of the application, from the boot of its machine until [`Process::stopped`]
+    /// returns because the operator stops it. A process that exits on its own is restarted after a
+    /// moment, as by a supervisor.
     ///
     /// # Errors
     /// Any error that ends the process. The trace shows it.
@@ -63,8 +65,8 @@ pub trait Program: Send + Sync + 'static {
         drop(client);
     }
 
-    /// Checks the invariants that must hold at all times. Called after every turn of the simulation, so it should be
-    /// fast. The default returns `Ok`.
+    /// Checks the invariants that must hold at all times. Called after every turn of the
+    /// simulation, so it should be fast. The default returns `Ok`.
     ///
     /// # Errors
     /// The violated invariant.
@@ -73,8 +75,8 @@ pub trait Program: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Checks the final state, after the last fault, when all clients have finished and the cluster has recovered.
-    /// `client` can send requests to the nodes. The default returns `Ok`.
+    /// Checks the final state, after the last fault, when all clients have finished and the cluster
+    /// has recovered. `client` can send requests to the nodes. The default returns `Ok`.
     ///
     /// # Errors
     /// The violated invariant.
@@ -94,15 +96,17 @@ pub struct Cast {
     pub clients: u32,
     /// Faults that are never drawn for this application.
     pub unwanted: Vec<FaultKind>,
-    /// Whether its records are in the files of `clusterkit-replica`, which faults may then replace or damage.
+    /// Whether its records are in the files of `clusterkit-replica`, which faults may then replace
+    /// or damage.
     pub has_store: bool,
     /// Whether its clients have tokens, so that the cluster may be secured.
     pub has_tokens: bool,
-    /// Whether its runs also draw the faults of one bad disk, clock, setting or network, and check the status.
+    /// Whether its runs also draw the faults of one bad disk, clock, setting or network, and check
+    /// the status.
     pub has_accidents: bool,
-    /// Whether it has a mistake that makes its replicas differ.
+    /// Whether the application has a bug that makes its replicas diverge.
     pub may_diverge: bool,
-    /// Whether every node takes `POST /kv/set`.
+    /// Whether every node serves `POST /kv/set`.
     pub serves_records: bool,
     /// Whether its control plane is etcd.
     pub is_on_etcd: bool,
@@ -133,7 +137,7 @@ impl Cast {
         }
     }
 
-    /// Lets some of its clusters be secured.
+    /// Allows some runs of this application to use a secured cluster.
     pub const fn with_tokens(mut self) -> Self {
         self.has_tokens = true;
         self
@@ -156,13 +160,13 @@ pub(super) struct Shared {
     pub(super) clocks_are_kept: bool,
     /// Whether clients must end.
     pub(super) closing: AtomicBool,
-    /// Number of disks that were lost for good.
+    /// Number of disks that were lost permanently.
     pub(super) disks_lost: AtomicUsize,
     /// What the faults excuse, and what they do not.
     pub(super) verdicts: Mutex<Verdicts>,
     /// Whether the nodes announce host names instead of addresses.
     pub(super) uses_names: bool,
-    /// Whether some faults stay: see `liveness`.
+    /// Whether the run has lasting faults: see `liveness`.
     pub(super) has_lasting_faults: bool,
     /// Whether the run begins with a node that the cluster must bypass.
     pub(super) has_slow_node: bool,
@@ -176,9 +180,10 @@ pub(super) struct Shared {
     pub(super) memory: Option<usize>,
     /// The platform that runs the nodes, if there is one.
     pub(super) platform: Option<Platform>,
-    /// Over how many machines it spreads the pods, 0 if they do not know theirs.
+    /// The number of machines over which the platform spreads the pods, or 0 if the pods do not
+    /// know their machine.
     pub(super) machines: u32,
-    /// The numbers of its pods that have the new one of two `builds`.
+    /// The numbers of the platform's pods that run the newer of the two builds in `builds`.
     pub(super) upgraded: Mutex<BTreeSet<u32>>,
     /// Whether a fault destroys the data of a node.
     pub(super) destroys_data: bool,
@@ -186,7 +191,7 @@ pub(super) struct Shared {
     pub(super) notes: Mutex<Vec<String>>,
 }
 
-/// The kind of workload as which `platform.rs` runs the nodes.
+/// The kind of Kubernetes workload that `platform.rs` uses to run the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Platform {
     /// Each pod has a new name and an empty disk, and is ephemeral.
@@ -210,7 +215,8 @@ impl Platform {
     }
 }
 
-/// What the world tells the application for its final checks, and what these tell the world.
+/// The facts that the world gives the application for its final checks, and the results that these
+/// checks report back.
 #[derive(Clone, Debug, Default)]
 pub struct Verdicts {
     /// Whether the Raft quorum is lost for good.
@@ -219,11 +225,12 @@ pub struct Verdicts {
     pub excuses: Excuses,
     /// The excused partitions that have really lost writes, each with the evidence.
     pub(super) losses: BTreeMap<PartitionId, String>,
-    /// The times at which every partition had to take writes, although a fault was in force.
+    /// The time ranges in which every partition had to accept writes, although a fault was in
+    /// force.
     pub must_serve: Vec<Range<Duration>>,
-    /// The times of rollouts and changes of the size, in which no node may respond to a write with 504.
+    /// The time ranges of rollouts and scalings, in which no node may respond to a write with 504.
     pub must_know_outcomes: Vec<Range<Duration>>,
-    /// From when to when each kind of request has failed without a success: see `status`.
+    /// For each kind of request, the time range in which it has only failed: see `status`.
     pub(super) failing: BTreeMap<String, Range<Duration>>,
     /// The checks that gave no verdict.
     pub open_checks: OpenChecks,
@@ -266,7 +273,8 @@ pub(super) struct Start {
     pub(super) zone: String,
     pub(super) began: Duration,
     pub(super) wall_shift: WallShift,
-    /// Whether the node may form a cluster. Once there is one, a node with an empty disk must not.
+    /// Whether the node may form a cluster. Once a cluster exists, a node with an empty disk must
+    /// not form another.
     pub(super) may_form: bool,
     /// Whether it runs the previous release, which has a lower feature level.
     pub(super) older: bool,
@@ -348,7 +356,8 @@ impl Process {
     }
 
     /// Returns the options for its embedded node: id, address, zone, seeds, disk and the simulated
-    /// environment, with the profile `fast` unless a fault chooses another. The application adds its own options.
+    /// environment, with the profile `fast` unless a fault chooses another. The application adds
+    /// its own options.
     pub fn options(&self) -> Options {
         let mut options = Options::new(self.id(), self.address(HTTP_PORT))
             .environment(self.environment.clone())
@@ -401,7 +410,8 @@ impl Process {
         for seed in seeds {
             options = options.join(seed);
         }
-        // A member needs its token only once, so the operator of every second node takes it away.
+        // A member needs its join token only once, so the operator removes the token from every
+        // second node after it has joined.
         let has_joined = || matches!(self.directory.open("operator"), Ok(Some(_)));
         if let Some(keys) = &self.shared.keys
             && !(self.number.is_multiple_of(2) && has_joined())
@@ -436,8 +446,8 @@ impl Process {
         self.shared.keys.is_some()
     }
 
-    /// Returns `hooks` with a recorder around them. The run then checks that they receive every
-    /// event at least once and in order for each partition, also after crashes.
+    /// Returns `hooks`, wrapped in a recorder. The run then checks that the hooks receive every
+    /// event at least once and in order for each partition, even after crashes.
     #[must_use]
     pub fn watched<S: Subscriber>(&self, hooks: S) -> impl Subscriber + use<S> {
         Recorded::new(Arc::new(hooks), Arc::clone(&self.recorder))
@@ -482,8 +492,9 @@ impl Process {
         self.shared.fabric.now()
     }
 
-    /// Registers the embedded node with the simulator, which checks it from then on and sends the operator's commands
-    /// through it. Without this call the run fails with a violation, because the node never started.
+    /// Registers the embedded node with the simulator, which checks it from then on and sends the
+    /// operator's commands through it. Without this call the run fails with a violation, because
+    /// the node never started.
     pub fn started(&self, cluster: &ClusterKit) {
         self.probe.lock().cluster = Some(cluster.clone());
     }
@@ -583,8 +594,8 @@ impl SimClient {
         Arc::clone(&self.network)
     }
 
-    /// Returns the address of the service `name` of `node`: that of the cluster if the application has announced no
-    /// other one.
+    /// Returns the address of the service `name` of `node`. If the application has announced no
+    /// address for it, returns the node's cluster address.
     #[must_use]
     pub fn service<'a>(&self, node: &'a Node, name: &str) -> &'a str {
         node.service(name).unwrap_or(&node.address)
@@ -629,15 +640,16 @@ impl SimClient {
         self.shared.clocks_are_kept
     }
 
-    /// Returns the number of disks that were lost permanently. Data without a replica elsewhere is lost with them.
+    /// Returns the number of disks that were lost permanently. Data without a replica elsewhere is
+    /// lost with them.
     #[must_use]
     pub fn disks_lost(&self) -> usize {
         self.shared.disks_lost.load(Ordering::Relaxed)
     }
 
-    /// Returns true if the faults may have destroyed every replica of an acknowledged write, or the Raft quorum, or if
-    /// an operator has forced such a loss. Otherwise an application that replicates its data must still have all of it,
-    /// whatever events the cluster has emitted.
+    /// Returns true if the faults may have destroyed every replica of an acknowledged write, or the
+    /// Raft quorum, or if an operator has forced such a loss. Otherwise an application that
+    /// replicates its data must still have all of it, whatever events the cluster has emitted.
     #[must_use]
     pub fn may_have_lost_data(&self) -> bool {
         let verdicts = self.shared.verdicts();

@@ -1,8 +1,8 @@
 //! Draws the faults of a run: mostly independent ones, sometimes a scene.
 //!
-//! A scene is a sequence that independent draws would hardly ever make: replicas that fail one after the other before a
-//! disk is lost, or faults that last until the cluster must serve in spite of them. Its nodes and times come from the
-//! seed.
+//! A scene is a sequence of faults that independent draws would hardly ever produce: replicas that
+//! fail one after the other before a disk is lost, or faults that last until the cluster must serve
+//! in spite of them. Its nodes and times come from the seed.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ pub const FAULTS_BEGIN: Duration = Duration::from_millis(1_200);
 /// The duration of a long fault. The cluster must serve during its last seconds.
 pub const LONG: Duration = Duration::from_secs(13);
 
-/// Number of runs in a thousand with a cascade of failures, of those with enough nodes for one.
+/// How many of a thousand runs have a cascade of failures, among the runs with enough nodes for a
+/// cascade.
 const CASCADE_PERMILLE: u32 = 250;
 
 /// Number of runs in a thousand with long faults.
@@ -99,7 +100,8 @@ fn long_faults(rng: &mut Rng, [a, b, c]: [u32; 3], nodes: u32) -> Vec<(Duration,
     };
     let (first, second) = match rng.below(if nodes >= 5 { 7 } else { 4 }) {
         0 => (Fault::HungDisk { node: a, lasts }, None),
-        // A write may wait for three fsyncs in a row. They must fit into one attempt of a client, which has 500 ms.
+        // A write may wait for three fsyncs in a row. They must fit into one attempt of a client,
+        // which has 500 ms.
         1 => {
             let extra = millis(rng, 50, 160);
             (

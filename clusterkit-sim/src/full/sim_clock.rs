@@ -12,14 +12,16 @@ use tokio::task;
 /// Wall time at the start of every run: the first of January 2030.
 pub const BEGINNING: UnixMillis = UnixMillis(1_893_456_000_000);
 
-/// A task that runs for longer than this is no request of a client.
+/// A task that runs for longer than this is not serving a client's request.
 const LONG_LIVED: Duration = Duration::from_millis(600);
 
-/// The milliseconds that only the wall clock of a process counts: suspends, and its error.
+/// The milliseconds that only the wall clock of a process counts: the time of suspends, and the
+/// clock's error.
 pub(super) type WallShift = Arc<AtomicI64>;
 
-/// The clocks of a process. Both follow the timers of its runtime. The world drives these at the
-/// speed of the machine, so a clock that drifts changes the timers, too.
+/// The monotonic clock and the wall clock of a process. Both follow the timers of its runtime. The
+/// world drives the timers at the speed of the machine, so a clock that drifts changes the timers,
+/// too.
 #[derive(Debug)]
 pub(crate) struct SimClock {
     base: tokio::time::Instant,
@@ -31,8 +33,8 @@ pub(crate) struct SimClock {
     main: Option<task::Id>,
 }
 
-/// Kills a task for [`crate::Fault::TaskDies`]. Nearly every loop of a node reads the clock, so the trap needs no list of them,
-/// and finds those that nothing supervises too.
+/// Kills a task for [`crate::Fault::TaskDies`]. Nearly every loop of a node reads the clock, so the
+/// trap needs no list of the loops, and it also finds loops that nothing supervises.
 #[derive(Debug, Default)]
 pub(super) struct TaskTrap(Mutex<Option<Armed>>);
 
@@ -94,7 +96,8 @@ impl Clock for SimClock {
         let elapsed = self.base.elapsed();
         let task = task::try_id().filter(|task| Some(*task) != self.main);
         if task.is_some_and(|task| self.trap.springs(task, elapsed)) {
-            // Unlike `panic!`, this calls no hook, so it is not taken for a bug.
+            // Unlike `panic!`, this does not call the panic hook, so the simulator does not mistake
+            // it for a bug.
             std::panic::resume_unwind(Box::new("an injected fault"));
         }
         Instant::ZERO + elapsed

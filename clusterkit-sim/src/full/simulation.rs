@@ -19,14 +19,15 @@ const SHRINK_TRIES: u32 = 200;
 /// Runs a user's [`Program`] as a whole cluster under faults, from seeds.
 ///
 /// The number of nodes, the zones and the faults are drawn from the seed unless they are set here.
-/// Every run checks the invariants of ClusterKit, as `cargo xtask sim` does: equal states, one leader per term, one
-/// primary per epoch, and recovery after the last fault. The application checks its own invariants in
-/// [`Program::check`] and [`Program::verify`].
+/// Every run checks the invariants of ClusterKit, as `cargo xtask sim` does: equal states, one
+/// leader per term, one primary per epoch, and recovery after the last fault. The application
+/// checks its own invariants in [`Program::check`] and [`Program::verify`].
 ///
 /// A seed repeats the same run in builds with `--cfg tokio_unstable` (`RUSTFLAGS`). In other builds
 /// there may be small differences, because the randomness inside tokio cannot be seeded.
 ///
-/// The example `clusterkit-sim/examples/failover` is a complete application with an invariant to check.
+/// The example `clusterkit-sim/examples/failover` is a complete application with an invariant to
+/// check.
 pub struct Simulation {
     make: Make,
     options: RunOptions,
@@ -57,7 +58,8 @@ pub struct Failure {
     pub seed: u64,
     /// The violated invariant.
     pub violation: Violation,
-    /// The smallest fault schedule found that still causes the violation, for [`Simulation::faults`].
+    /// The smallest fault schedule found that still causes the violation, for
+    /// [`Simulation::faults`].
     pub faults: FaultSchedule,
 }
 
@@ -86,8 +88,8 @@ impl fmt::Debug for Simulation {
 }
 
 impl Simulation {
-    /// Returns a simulation that calls `make` for each run. The application can draw its own settings
-    /// from the given randomness.
+    /// Returns a simulation that calls `make` for each run. The application can draw its own
+    /// settings from the given randomness.
     #[must_use]
     pub fn new<P: Program>(make: impl Fn(&mut Rng) -> P + Send + Sync + 'static) -> Self {
         Self {
@@ -142,7 +144,8 @@ impl Simulation {
         self.run_with(seed, self.options.clone())
     }
 
-    /// Runs the seeds in order until one violates an invariant, and then shrinks the fault schedule of that seed.
+    /// Runs the seeds in order until one violates an invariant, and then shrinks the fault schedule
+    /// of that seed.
     ///
     /// # Errors
     /// [`Failure`], the first seed with a violation.

@@ -1,4 +1,5 @@
-//! Draws the runs in which one node turns slow before the other faults begin. `latency` checks them.
+//! Draws the runs in which one node becomes slow before the other faults begin. `latency` checks
+//! these runs.
 
 use std::time::Duration;
 
@@ -11,13 +12,14 @@ use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduledFault};
 /// Number of suitable runs in a thousand with a slow node.
 const SLOW_PERMILLE: u32 = 150;
 
-/// When the node turns slow. Its peers know its distance by then.
+/// The time at which the node becomes slow. By then, its peers have measured their latency to it.
 const BEGIN: Duration = Duration::from_millis(2_500);
 
-/// For so long, no other fault begins.
+/// No other fault begins for this long after the node has become slow.
 const UNDISTURBED: Duration = Duration::from_secs(11);
 
-/// Returns `drawn`, in some runs postponed until a node has been slow for a while.
+/// Returns `drawn`. In some runs it adds a slow node, and postpones the other faults until that
+/// node has been slow for a while.
 pub fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     let is_unsuitable = |scheduled: &ScheduledFault| {
         is_scripted(scheduled)
@@ -66,7 +68,7 @@ pub fn draw(rng: &mut Rng, nodes: u32, drawn: FaultSchedule) -> FaultSchedule {
     )
 }
 
-/// A fault that makes one node slow, and is the only one for long enough.
+/// A fault that makes one node slow, and that is the only fault for long enough to be checked.
 pub(super) struct SlowFault {
     pub(super) at: Duration,
     pub(super) node: u32,

@@ -1,5 +1,5 @@
-//! Checks that the status is honest: it shows requests that keep failing, and no warning outlasts its cause. The operator
-//! runs the commands that it advises.
+//! Checks that the status is accurate: it shows requests that keep failing, and no warning outlasts
+//! its cause. The operator runs the commands that the status advises.
 
 use std::time::Duration;
 
@@ -14,22 +14,22 @@ use super::world::World;
 use crate::Violation;
 use crate::coverage::{Cause, Checker};
 
-/// After requests have failed for so long, no node may report a healthy cluster.
+/// After requests have failed for this long, no node may report a healthy cluster.
 pub(super) const SHOWN_WITHIN: Duration = Duration::from_secs(10);
 
-/// With a longer pause between them, two failures are unrelated.
+/// Two failures are unrelated if the pause between them is longer than this.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// How long a warning may outlast the recovery.
 const WARNINGS_END_WITHIN: Duration = Duration::from_secs(30);
 
-/// How often the operator reads the status meanwhile.
+/// The interval at which the operator reads the status while waiting for the warnings to end.
 const READ_EVERY: Duration = Duration::from_millis(250);
 
 /// The operator deletes this file if the status names it.
 const DAMAGED_WAL: &str = "replica.log.damaged";
 
-/// A status names a cause if it has one of these.
+/// A status names a cause if its text contains one of these strings.
 const CAUSES: [&str; 6] = [
     "node-",
     "majority",
@@ -40,7 +40,8 @@ const CAUSES: [&str; 6] = [
 ];
 
 impl SimClient {
-    /// Records the result of a request. Those with the same `subject` take the same path to the same partition.
+    /// Records the result of a request. Requests with the same `subject` take the same path to the
+    /// same partition.
     #[doc(hidden)]
     pub fn record_request(&self, subject: &str, has_succeeded: bool) {
         let now = self.true_time();
@@ -104,7 +105,8 @@ impl World {
         Ok(())
     }
 
-    /// Follows the advice of the status after the recovery, until all nodes are healthy and warn only of settings.
+    /// Follows the advice of the status after the recovery, until all nodes are healthy and warn
+    /// only about settings.
     pub(super) fn check_warnings_end(&mut self) -> Result<(), Violation> {
         let checker = Checker::WarningsEnd;
         let deadline = self.now + WARNINGS_END_WITHIN;
@@ -161,7 +163,7 @@ impl World {
     }
 }
 
-/// Returns all that `status` tells an operator.
+/// Returns all the text that `status` shows to an operator.
 pub(super) fn wording(status: &StatusDocument) -> String {
     let parts = [&status.state, &status.text]
         .into_iter()
@@ -170,7 +172,8 @@ pub(super) fn wording(status: &StatusDocument) -> String {
     Vec::from_iter(parts.map(String::as_str)).join(" | ")
 }
 
-/// Runs the commands that `told` advises. The next reading shows whether they have helped.
+/// Runs the commands that the status text `told` advises. The next reading of the status shows
+/// whether they have helped.
 async fn follow_advice(cluster: ClusterKit, told: String) {
     let number = |setting: &str| setting.split_once('=')?.1.parse().ok();
     for advice in told.split("run `clusterkit ").skip(1) {

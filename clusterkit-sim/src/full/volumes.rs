@@ -1,5 +1,5 @@
-//! The operator who mounts the wrong volumes, gives up lost disks and resets the time, and the check that only a fault or
-//! the operator loses data.
+//! Plays the operator who mounts the wrong volumes, gives up lost disks and resets the time. Also
+//! checks that data is lost only through a fault or the operator.
 
 use clusterkit::ClusterKit;
 use clusterkit::alarm::AlarmKind;
@@ -24,7 +24,8 @@ impl World {
         }
     }
 
-    /// Restarts `nodes` on their own disks. One that has become a member keeps its new disk, if the cluster may need it.
+    /// Restarts `nodes` on their own disks. A node that has become a member on its new disk keeps
+    /// that disk, if the cluster may need it.
     pub(super) fn mount(&mut self, nodes: &[u32]) {
         for &node in nodes {
             let Some(index) = self.index(node) else {
@@ -39,13 +40,14 @@ impl World {
         }
     }
 
-    /// Returns the disks of a machine. The fault of a disk also ends while it is unmounted.
+    /// Returns the disks of a machine, including an unmounted one, because the fault of a disk must
+    /// also end while the disk is unmounted.
     pub(super) fn disks(&self, index: usize) -> impl Iterator<Item = &SimDisk> {
         let node = &self.nodes[index];
         std::iter::once(&node.disk).chain(&node.unmounted)
     }
 
-    /// Returns the previous disk.
+    /// Restarts node `index` on `disk`, and returns its previous disk.
     fn restart_on(&mut self, index: usize, disk: SimDisk) -> SimDisk {
         self.crash(index, Unsynced::Kept);
         self.nodes[index].member = None;
@@ -54,8 +56,8 @@ impl World {
         previous
     }
 
-    /// Checks that no node has given up the last copy of a write, unless a fault has destroyed data or an operator has
-    /// forced it.
+    /// Checks that no node has given up the last copy of a write, unless a fault has destroyed data
+    /// or an operator has forced it.
     pub(super) fn check_last_copies(&self) -> Result<(), Violation> {
         let Some(state) = self.oracle.newest().filter(|_| self.has_store) else {
             return Ok(());
@@ -78,7 +80,8 @@ impl World {
         })
     }
 
-    /// Checks that no replicas have diverged, unless a fault has destroyed data. The alarm names the call of the application.
+    /// Checks that no replicas have diverged, unless a fault has destroyed data. The alarm names
+    /// the application's call that diverged.
     pub(super) fn check_no_divergence(&self) -> Result<(), Violation> {
         let state = self
             .oracle
@@ -105,7 +108,8 @@ impl World {
         alarms.any(|alarm| alarm.kind == AlarmKind::TimeAhead)
     }
 
-    /// Does what that alarm advises. After an error, the next look repeats it.
+    /// Resets the time if an alarm reports timestamps in the future, as that alarm advises. After
+    /// an error, the operator's next check repeats the command.
     pub(super) fn reset_time_if_ahead(&mut self) {
         if !self.is_time_ahead() {
             return;
@@ -119,7 +123,8 @@ impl World {
         }
     }
 
-    /// Removes the members whose disk was wiped, and whose successor the cluster does not admit by itself.
+    /// Removes the members whose disk was wiped, and whose successor the cluster does not admit by
+    /// itself.
     pub(super) fn give_up_lost_disks(&mut self) {
         let running = self.nodes.iter().enumerate();
         let running =
@@ -131,7 +136,8 @@ impl World {
         let Some((index, cluster)) = rng.pick(&running).cloned() else {
             return;
         };
-        // On etcd, after these faults, the member returns by itself, unless its disk is wiped later.
+        // On etcd, a member returns by itself after its directory was copied or restored, unless
+        // its disk is wiped later.
         let returns = |node: u32| {
             let faults = self.faults.faults().iter().rev();
             let mut faults = faults.filter(|scheduled| scheduled.at <= self.now);
@@ -186,10 +192,10 @@ pub(super) fn is_last_holder(state: &ClusterState, member: RaftId) -> bool {
 }
 
 async fn remove(cluster: ClusterKit, member: RaftId) {
-    // The command names the node, which may be another member by now.
+    // The command identifies the node by its name, which may belong to another member by now.
     let node = cluster.log_view().state.node(member).cloned();
     if let Some(node) = node {
-        // The next look repeats it.
+        // If the command fails, the operator's next check repeats it.
         drop(cluster.admin().remove(&node.id, true).await);
     }
 }

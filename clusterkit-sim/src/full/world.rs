@@ -39,11 +39,12 @@ use crate::{
     SeedReport, Trace, Unsynced, Violation,
 };
 
-/// Pause before an ended application is started again.
+/// The pause before an application that has exited is started again.
 const RESTART_PAUSE: Duration = Duration::from_millis(300);
-/// Time that an application may need for closing, after the limit of its shutdown.
+/// The additional time that an application may need to exit, after its shutdown timeout has
+/// expired.
 const CLOSING: Duration = Duration::from_millis(300);
-/// The interval in which the operator looks for lost disks and alarms, in turns.
+/// The interval, in turns, at which the operator checks for lost disks and alarms.
 const TEND_EVERY: usize = 350;
 /// Time after the last fault within which the cluster must recover.
 pub(super) const QUIET_MAX: Duration = Duration::from_secs(40);
@@ -68,22 +69,24 @@ pub(super) struct Node {
     pub(super) member: Option<RaftId>,
     /// The last process that the cluster knew before the current one.
     earlier: Option<Incarnation>,
-    /// Time since which the cluster has its current process as an active member.
+    /// The time since which the cluster state lists the node's current process as an active member.
     known_since: Option<Duration>,
     /// Whether its next process runs the older build.
     pub(super) older: bool,
-    /// A crash at a later disk operation: the unsynced data, and the time until the next start.
+    /// A crash that is planned for a later disk operation: its effect on unsynced data, and the
+    /// time until the next start.
     pub(super) dies: Option<(Unsynced, Duration)>,
-    /// Copies of the application's store, with the time and the number of the running process.
+    /// Copies of the application's store, each with its time and the number of the process that ran
+    /// then.
     pub(super) copies: Vec<(Duration, u64, SimDisk)>,
     /// Copies of its data directory, with their times.
     pub(super) backups: Vec<(Duration, SimDisk)>,
     pub(super) wall_shift: WallShift,
     /// The error of its wall clock, in milliseconds.
     pub(super) clock_error: i64,
-    /// Its own volume, while it runs on an empty one.
+    /// The node's own volume, while the node runs on an empty volume.
     pub(super) unmounted: Option<SimDisk>,
-    /// The operator stopped it. It starts again at this time or later.
+    /// If the operator has stopped the node, the earliest time at which it starts again.
     pub(super) returns: Option<Duration>,
     /// When its current process was told to stop.
     pub(super) told_to_stop: Option<Duration>,
@@ -109,7 +112,8 @@ impl Node {
         self.returns.is_none() && self.dies.is_none() && !self.dismissed
     }
 
-    /// Returns true if the cluster has had its current process as up since `since`, and that process stays.
+    /// Returns true if the cluster has considered the node's current process up since `since`, and
+    /// no fault or command is about to end that process.
     fn is_up_since(&self, since: Duration) -> bool {
         self.stays() && self.known_since.is_some_and(|known| known <= since)
     }
@@ -139,7 +143,7 @@ pub(super) struct World {
     pub(super) faults: FaultSchedule,
     pub(super) changes: BTreeMap<(Duration, u64), Change>,
     changes_made: u64,
-    /// Every operator's command in progress holds a clone.
+    /// Counts the operator's commands in progress: each of them holds a clone.
     pub(super) commands: Arc<()>,
     /// Whether the operator has cancelled an operation, which may have been a plan.
     pub(super) has_cancelled: bool,
@@ -152,10 +156,11 @@ pub(super) struct World {
     pub(super) has_store: bool,
     /// See `Cast::may_diverge`.
     pub(super) may_diverge: bool,
-    /// Whether the application is one of ours. That of a user may have reasons for an unhealthy status.
+    /// Whether the status is checked, which is the case for our own applications. A user's
+    /// application may have reasons for an unhealthy status.
     pub(super) checks_status: bool,
     pub(super) lasting: Lasting,
-    /// The changes that would end the faults which stay.
+    /// The deferred changes, which would end the lasting faults.
     pub(super) deferred: Vec<Change>,
     pub(super) damage: Option<Damage>,
     /// Whether the store of a node was ever lost or replaced.
@@ -407,8 +412,8 @@ impl World {
             .faults
             .ends_at()
             .max(FAULTS_BEGIN + Duration::from_secs(2));
-        // Applications that end repeatedly, and an operator without a cluster, cause changes forever.
-        // The final checks cover these cases.
+        // An application that exits repeatedly, or an operator without a cluster, plans new changes
+        // forever, so the loop does not wait for such changes. The final checks cover these cases.
         let goes_on = |change: &Change| !change.repeats();
         while self.now < end || self.changes.values().any(goes_on) {
             self.turn()?;
@@ -437,7 +442,8 @@ impl World {
             if let Some(change) = self.unless_deferred(change) {
                 self.change(change);
             }
-            // A resumed process has run already, and the other nodes are checked before it.
+            // A process that the change has resumed has run already, and other nodes may be checked
+            // before it. So the leaders' views are recorded first.
             for index in 0..self.nodes.len() {
                 self.look_at_leader(index);
             }
@@ -534,8 +540,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a process ends within the limit after it is told to stop, whatever the other
-    /// nodes do. Does not apply if a fault slows processes down.
+    /// Checks that a process exits within the shutdown timeout after it is told to stop, whatever
+    /// the other nodes do. Does not apply if a fault slows processes down.
     fn check_stop(&self, index: usize) -> Result<(), Violation> {
         let node = &self.nodes[index];
         let Some(since) = node.told_to_stop else {
@@ -550,7 +556,8 @@ impl World {
             Checker::StopsEndInTime.skip(Cause::SlowProcess);
             return Ok(());
         }
-        // A starved process that is waiting for its turn when the faults stay is paused for all that time.
+        // If a starved process is stalled when the faults become lasting, it stays paused for as
+        // long as they last.
         if self.faults.has(FaultKind::Starve) && self.faults.has(FaultKind::Stay) {
             Checker::StopsEndInTime.skip(Cause::Prolonged);
             return Ok(());
@@ -607,8 +614,8 @@ impl World {
         );
     }
 
-    /// Ends the process of node `index`. Network and disk must refuse it first, so that values
-    /// which are dropped cannot use them.
+    /// Ends the process of node `index`. The network and the disk must reject the process first, so
+    /// that its values cannot use them while they are dropped.
     pub(super) fn take_down(&mut self, index: usize, unsynced: Unsynced, silent: bool) {
         self.miss_leader(index);
         let node = &mut self.nodes[index];

@@ -1,19 +1,20 @@
-//! Draws a cascade: replicas fail one after the other, and then the last one loses its data.
+//! Draws a cascade: replicas fail one after the other, and then the last replica loses its data.
 //!
-//! Independent faults hardly ever form this sequence, in which the choice of the next primary decides whether a write
-//! survives.
+//! Independent faults hardly ever form this sequence, in which the choice of the next primary
+//! decides whether a write survives.
 
 use std::time::Duration;
 
 use super::{Fault, FaultSchedule, ScheduledFault, Unsynced};
 use crate::Rng;
 
-/// With fewer nodes, the failures take the Raft quorum away, and no replica falls behind.
+/// With fewer nodes, the failures would destroy the Raft quorum, so no replica would fall behind.
 const NODES_MIN: u32 = 5;
 
 impl FaultSchedule {
-    /// Two nodes crash, together or one after the other, and a third one loses its data. The first one returns first.
-    /// Times are multiples of `lease`, from `begin` on. Returns `None` for too few `nodes`.
+    /// Draws a cascade: two nodes crash, together or one after the other, and a third node loses
+    /// its data. The node that crashed first returns first. Times are multiples of `lease`, from
+    /// `begin` on. Returns `None` for too few `nodes`.
     #[doc(hidden)]
     pub fn cascade(rng: &mut Rng, nodes: u32, begin: Duration, lease: Duration) -> Option<Self> {
         let mut victims: Vec<u32> = (1..=nodes).collect();

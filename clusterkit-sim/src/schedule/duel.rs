@@ -4,7 +4,7 @@
 //! Two tokens for one partition need several conditions at the same time: an owner that does not
 //! know that it lost the partition, a successor within the owner's lease, clocks at the limit of
 //! the margin, and often a deposed leader. Independent faults produce that once in thousands of
-//! runs. Therefore these faults are drawn in scenes, with times in parts of a lease.
+//! runs. Therefore these faults are drawn in scenes, with times in fractions of a lease.
 
 use std::time::Duration;
 
@@ -58,8 +58,9 @@ impl FaultSchedule {
         Self::new(drawing.faults)
     }
 
-    /// Adds a round after the end of `config`, in which one node after the other is cut off. This hits the leader, too:
-    /// long enough that it hears no node for a lease, and often not until another one is elected.
+    /// Adds a round after the end of `config`, in which one node after the other is cut off. This
+    /// hits the leader, too. A cut is long enough that the leader hears from no node for a lease,
+    /// but often ends before another leader is elected.
     #[doc(hidden)]
     pub fn then_isolate_each(self, rng: &mut Rng, config: &DuelConfig) -> Self {
         let mut leases =
@@ -147,7 +148,7 @@ impl Drawing<'_> {
                     self.depose(at);
                 }
             }
-            // The owner is marked down while a renewal of its lease is still on its way.
+            // The owner is marked down while a renewal of its lease is still in flight.
             2 => {
                 let lasts = self.leases(160, 500);
                 self.part(at, victim, lasts);
@@ -170,7 +171,7 @@ impl Drawing<'_> {
         }
     }
 
-    /// Draws the time of a separation: within a lease, slightly longer, or much longer.
+    /// Draws the duration of a separation: shorter than a lease, slightly longer, or much longer.
     fn apart_for(&mut self) -> Duration {
         match self.rng.below(4) {
             0 => self.leases(30, 100),
@@ -197,7 +198,8 @@ impl Drawing<'_> {
         }
         let both = self.rng.chance(800);
         let outward = self.rng.chance(500);
-        // Sometimes another node is cut off together with it, as a minority.
+        // Sometimes another node is cut off together with the victim, so that the two form a
+        // minority.
         let companion = self.rng.chance(300).then(|| self.node());
         let lasts = if stands {
             lasts + self.leases(0, 100)
@@ -256,7 +258,7 @@ impl Drawing<'_> {
         }
     }
 
-    /// Delays, repeats or reorders messages that are on their way at `at`.
+    /// Delays, duplicates or reorders messages that are in flight at `at`.
     fn noise(&mut self, at: Duration) {
         let early = self.leases(20, 120);
         let extra = self.leases(20, 200);

@@ -1,6 +1,7 @@
 //! Draws the faults that only a cluster with an external log can have or survive.
 //!
-//! In a schedule, that log is node 0: `cut from=n2 to=n0` separates a node from it, and `pause node=0` is an outage.
+//! In a schedule, that log is node 0: `cut from=n2 to=n0` separates a node from the log, and
+//! `pause node=0` is an outage of the log.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const CUTS_PERMILLE: u32 = 250;
 /// No fault begins earlier, so that the cluster can form.
 const FIRST: Duration = Duration::from_secs(4);
 
-/// The most peers from which one node is cut off, with one cut for each.
+/// The maximum number of peers from which one node is cut off. Each peer needs a cut of its own.
 const PEERS_MAX: usize = 10;
 
 impl FaultSchedule {

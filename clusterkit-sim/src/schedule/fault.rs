@@ -175,7 +175,7 @@ macro_rules! faults {
 
             /// Returns the fault with these fields, or `None` if a field is missing or invalid.
             fn of(verb: &str, text: impl Fn(&str) -> Option<String>) -> Option<Self> {
-                // Kinds without fields do not use it.
+                // Kinds without fields do not use `text`.
                 let _ = &text;
                 match verb {
                     $($verb => Some(Self::$kind {
@@ -280,13 +280,14 @@ faults! {
     CopyDirectory = "copy-directory" {
         /// The node.
         node: u32,
-        /// Whether the process of the node crashes at the same moment. It starts again while the copy
-        /// still runs.
+        /// Whether the process of the node crashes at the same moment. It starts again while the
+        /// copy still runs.
         down: bool,
-        /// Time until the machine with the copy is lost for good.
+        /// Time until the machine with the copy is lost permanently.
         lasts: Duration,
     }
-    /// A process crashes and its application loses its store, but not the data directory of the node.
+    /// A process crashes and its application loses its store, but not the data directory of the
+    /// node.
     LoseStore = "lose-store" {
         /// The node.
         node: u32,
@@ -352,7 +353,8 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// A process crashes, and an old backup replaces its whole data directory, as from a volume snapshot.
+    /// A process crashes, and an old backup replaces its whole data directory, as from a volume
+    /// snapshot.
     RestoreDirectory = "restore-directory" {
         /// The node.
         node: u32,
@@ -375,7 +377,7 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// A monotonic clock runs too fast, or too slow if negative.
+    /// A monotonic clock runs too fast, or too slow if `ppm` is negative.
     Drift = "drift" {
         /// The node.
         node: u32,
@@ -438,7 +440,7 @@ faults! {
     }
     /// An operator requests a rebalance.
     Rebalance = "rebalance" {}
-    /// The application of a node reports it as unhealthy or down, and later as healthy.
+    /// The application reports its node as unhealthy or down, and later as healthy.
     UnhealthyReport = "unhealthy" {
         /// The node.
         node: u32,
@@ -447,15 +449,15 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// The event loops of a node lag, and its heartbeats say so.
+    /// The event loops of a node lag, and its heartbeats report that.
     Late = "late" {
         /// The node.
         node: u32,
         /// Duration.
         lasts: Duration,
     }
-    /// A machine is overloaded: everything on it stalls repeatedly, so that timers fire late and messages are handled
-    /// late.
+    /// A machine is overloaded: everything on it stalls repeatedly, so that timers fire late and
+    /// messages are handled late.
     Starve = "starve" {
         /// The node, or 0 for all of them.
         node: u32,
@@ -468,7 +470,7 @@ faults! {
     Handover = "handover" {
         /// The node.
         node: u32,
-        /// Whether to do it although no other node may be able to take the roles.
+        /// Whether to force the handover even if no other node may be able to take the roles.
         force: bool,
         /// Duration.
         lasts: Duration,
@@ -500,16 +502,18 @@ faults! {
         /// Time until the process starts again.
         lasts: Duration,
     }
-    /// Every connection to these nodes is reset as soon as it is used. Their own connections to others work.
+    /// Every connection to these nodes is reset as soon as it is used. Their own connections to
+    /// others work.
     Reset = "reset" {
         /// The nodes.
         nodes: Vec<u32>,
-        /// Whether the fault waits up to a second for a restore from a backup, which is otherwise too short to be hit.
+        /// Whether the fault waits up to a second for a restore from a backup to begin. A restore
+        /// is too short to be hit otherwise.
         waits: bool,
         /// Duration.
         lasts: Duration,
     }
-    /// Processes restart on empty disks by mistake, and later on their own ones.
+    /// Processes restart on empty disks by mistake, and later on their own disks.
     WrongVolume = "wrong-volume" {
         /// The nodes.
         nodes: Vec<u32>,
@@ -520,59 +524,68 @@ faults! {
     LoseWalEnd = "lose-wal-end" {
         /// The node.
         node: u32,
-        /// Whether that is the WAL of the Raft log, and not that of `clusterkit-replica`.
+        /// Whether the Raft WAL loses the records. Otherwise the WAL of `clusterkit-replica` does.
         raft: bool,
-        /// The records of this last time are lost.
+        /// The records that were written within this time before the fault are lost.
         age: Duration,
         /// Time until the next start.
         lasts: Duration,
     }
-    /// The wall clock of a machine is off, also for the processes that start meanwhile.
+    /// The wall clock of a machine is wrong, including for the processes that start during the
+    /// fault.
     WrongClock = "wrong-clock" {
         /// The node.
         node: u32,
         /// The error in seconds, positive if the clock is ahead.
         seconds: i32,
-        /// Time until it is corrected, or zero for a step that stays.
+        /// Time until the clock is corrected, or zero for a permanent step.
         lasts: Duration,
     }
     /// From now on, each process that starts draws its profile.
     MixedProfiles = "mixed-profiles" {}
-    /// Most voters continue from old copies of their directories, before the other nodes return. It takes a whole run of
-    /// the key-value service on Raft, and does nothing for other applications.
+    /// A majority of the voters continue from old copies of their directories, before the other
+    /// nodes return. This fault takes over a whole run of the key-value service on Raft, and does
+    /// nothing for other applications.
     RestoreMajority = "restore-majority" {}
-    /// An application with two builds runs in place of the key-value service, and each process that starts draws its build.
-    /// It does nothing for other applications.
+    /// An application with two builds runs in place of the key-value service, and each process that
+    /// starts draws its build. This fault does nothing for other applications.
     MixedBuilds = "mixed-builds" {}
-    /// An application with a mistake in its `apply` runs in place of the key-value service. It does nothing for other
-    /// applications.
+    /// An application with a bug in its `apply` runs in place of the key-value service. This fault
+    /// does nothing for other applications.
     Mistake = "mistake" {
-        /// 0: it is not deterministic. 1: it panics or rejects half way. 2: a new build has another rule without a version.
-        /// 3: only its answers differ, which is no mistake.
+        /// Selects the bug. 0: `apply` is not deterministic. 1: it panics or rejects halfway. 2: a
+        /// new build changes a rule without declaring a version. 3: only the answers differ, which
+        /// is not a bug.
         number: u32,
     }
-    /// Every message takes longer by the same time, as between distant machines. Only at the level `full`.
+    /// Every message takes longer by the same time, as between distant machines. Only at the level
+    /// `full`.
     Latency = "latency" {
         /// The additional delay in each direction.
         extra: Duration,
         /// Duration.
         lasts: Duration,
     }
-    /// A container platform rolls, scales and reclaims the nodes, and knows only their readiness and a grace period. Only at
-    /// the level `full`, with three nodes or more.
+    /// A container platform rolls, scales and reclaims the nodes, and knows only their readiness
+    /// and a grace period. Only at the level `full`, with three nodes or more.
     Platform = "platform" {
-        /// Whether each process has a new name and an empty disk, as in a Deployment. Otherwise it is a StatefulSet.
+        /// Whether each process has a new name and an empty disk, as in a Deployment. Otherwise it
+        /// is a StatefulSet.
         ephemeral: bool,
     }
-    /// The nodes have the default profile, `lan`, in place of `fast`, from the start of the run. Only at the level `full`.
+    /// The nodes have the default profile, `lan`, in place of `fast`, from the start of the run.
+    /// Only at the level `full`.
     DefaultProfile = "default-profile" {}
-    /// The nodes have neither `expect` nor `bootstrap(false)`, from the start of the run. Only at the level `full`, with `kv`.
+    /// The nodes have neither `expect` nor `bootstrap(false)`, from the start of the run. Only at
+    /// the level `full`, with `kv`.
     DefaultBootstrap = "default-bootstrap" {
-        /// Whether the first node has no seeds, and the others have only that one. Otherwise all nodes have all seeds.
+        /// Whether the first node has no seeds, and is the only seed of the other nodes. Otherwise
+        /// all nodes have all seeds.
         seedless: bool,
     }
-    /// The current faults stay until every partition serves, except for those of a quorum that has the data. So do the
-    /// settings of the operator. Only at the level `full`, with `kv`.
+    /// The current faults last until every partition serves, except for the faults of a quorum that
+    /// has the data. The settings of the operator last that long too. Only at the level `full`,
+    /// with `kv`.
     Stay = "stay" {}
     /// The operator sets the write policy. Only at the level `full`.
     Policy = "policy" {
@@ -581,13 +594,14 @@ faults! {
         /// Whether the primaries prefer zone 2, and then zone 1.
         zones: bool,
     }
-    /// The network of one node delays or loses packets, in both directions. Only at the level `full`.
+    /// The network of one node delays or loses packets, in both directions. Only at the level
+    /// `full`.
     SlowLink = "slow-link" {
         /// The node.
         node: u32,
         /// The additional delay in each direction.
         extra: Duration,
-        /// How many packets in a thousand must be sent again.
+        /// How many packets in a thousand must be retransmitted.
         permille: u32,
         /// Duration.
         lasts: Duration,
@@ -596,7 +610,7 @@ faults! {
     TaskDies = "task-dies" {
         /// The node.
         node: u32,
-        /// Which task: the number of others that are spared.
+        /// Selects the task: this many long-lived tasks are spared first.
         task: u32,
     }
     /// The data directory is deleted under its running process. Only at the level `full`.
@@ -611,9 +625,9 @@ faults! {
         /// The limit.
         bytes: u32,
     }
-    /// Clients store large values. An ephemeral [`Self::Platform`] then replaces all pods at once. Without a platform, the
-    /// values come at the end of the run, and a disk then fills up. Only at the level `full`, with `kv`. It is too slow to be
-    /// drawn.
+    /// Clients store large values. An ephemeral [`Self::Platform`] then replaces all pods at once.
+    /// Without a platform, the values are stored at the end of the run, and a disk then fills up.
+    /// Only at the level `full`, with `kv`. This fault is too slow to be drawn at random.
     Bulk = "bulk" {
         /// The size of all values.
         megabytes: u32,

@@ -1,8 +1,8 @@
 //! Draws a fault schedule from a seed.
 //!
-//! Each seed uses only some kinds of faults, because with all kinds at once the effects of two
-//! kinds on each other are hidden. Durations are spread over orders of magnitude, from far below
-//! every timeout to far beyond.
+//! Each seed uses only some kinds of faults, because using all kinds at once hides the interactions
+//! between two of them. Durations are spread over orders of magnitude, from far below every timeout
+//! to far beyond.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use clusterkit_core::pause::Work;
 use super::{Fault, FaultKind, FaultSchedule, ScheduledFault, Side, Unsynced};
 use crate::Rng;
 
-/// An operator pauses work for longer than it takes to notice, so that there is work to hold up.
+/// The shortest time for which an operator pauses work. It is longer than the cluster needs to
+/// notice a change, so that the pause has work to hold up.
 const OPERATOR_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// These kinds have their own source of randomness. So the draws for all other kinds stay the same
@@ -32,8 +33,8 @@ const LAST: &[FaultKind] = &[FaultKind::Starve];
 /// Number of schedules in a thousand with this kind.
 const LAST_PERMILLE: u32 = 150;
 
-/// Longest stall of an overloaded machine, in hundredths of a lease. Beyond it the other nodes
-/// cannot distinguish it from a dead machine.
+/// Longest stall of an overloaded machine, in hundredths of a lease. With longer stalls, the other
+/// nodes cannot distinguish the machine from a dead one.
 const STARVED_LATE_MAX: u32 = 30;
 
 /// Number of schedules in a thousand with faults of the kinds in `LATER`, and maximum number of
@@ -54,14 +55,14 @@ pub(crate) const STORES: &[FaultKind] = &[
     FaultKind::LoseCopy,
 ];
 const STORES_PERMILLE: u32 = 250;
-/// Number of these schedules, in a thousand, without other faults. Some old copies of a store are
+/// How many of a thousand such schedules have no other faults. Some old copies of a store are
 /// detected only if all members return soon.
 const STORES_ALONE_PERMILLE: u32 = 400;
 const STORES_MAX: u64 = 2;
 
-/// New addresses and copied data directories, also with their own source of randomness. Most copies
-/// have no other faults beside them, because a process that reaches no member cannot detect that it
-/// runs on a copy.
+/// New addresses and copied data directories, also with their own source of randomness. Most of
+/// these schedules have no other faults, because a process that reaches no member cannot detect
+/// that it runs on a copy.
 const PLACES: &[FaultKind] = &[FaultKind::Readdress, FaultKind::CopyDirectory];
 const PLACES_PERMILLE: u32 = 150;
 const PLACES_ALONE_PERMILLE: u32 = 600;
@@ -74,7 +75,8 @@ const MACHINES: &[FaultKind] = &[
 ];
 const MACHINES_PERMILLE: u32 = 200;
 
-/// A restored data directory, always alone: Raft is safe from it only while the other voters are sound.
+/// A restored data directory, which is always the only fault of its schedule: Raft tolerates it
+/// only while the other voters are sound.
 const RESTORES: &[FaultKind] = &[FaultKind::RestoreDirectory];
 const RESTORES_PERMILLE: u32 = 40;
 
@@ -310,7 +312,8 @@ impl Drawing<'_> {
         }
     }
 
-    /// Draws a duration over orders of magnitude, so that the fault ends in time.
+    /// Draws a duration from a range of several orders of magnitude. A fault that begins at `at`
+    /// still ends within the schedule.
     fn lasts(&mut self, at: Duration) -> Duration {
         let left = self.config.duration.saturating_sub(at).max(LASTS_MIN);
         let octaves = (left.as_micros() / LASTS_MIN.as_micros()).max(1).ilog2();

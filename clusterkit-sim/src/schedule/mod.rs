@@ -1,5 +1,5 @@
-//! [`FaultSchedule`]: the faults of a run with their times. It is drawn from the seed, printed as text, and shrunk
-//! after a violation.
+//! [`FaultSchedule`]: the faults of a run with their times. It is drawn from the seed, printed as
+//! text, and shrunk after a violation.
 //!
 //! Both levels use the same schedules and inject the faults in their own way.
 

@@ -1,7 +1,7 @@
 //! Decides from the fault schedule whether a node was wrongly marked down.
 //!
-//! Both levels call this when the log marks a node down. Before that they check facts that the
-//! schedule does not have, like the time for which a process has been a member.
+//! Both levels call this when the log marks a node down. Before that they check facts that are not
+//! in the schedule, such as how long a process has been a member.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use clusterkit_core::lease::LeaseTiming;
 
 use super::{Fault, FaultSchedule, LOG, ScheduledFault, Side};
 
-/// Multiple of the time that a leader waits for a silent node. A fault that ended earlier than that
-/// has no effect any more.
+/// A multiple of the time that a leader waits for a silent node. A fault that ended longer ago than
+/// that has no effect any more.
 const CALM: u32 = 3;
 
 /// The rule that a leader breaks if it marks a node down although it was cut off itself.
@@ -106,14 +106,14 @@ impl FaultSchedule {
             Fault::LoseStore { node: hit, all, .. }
             | Fault::OldStore { node: hit, all, .. }
             | Fault::ForeignStore { node: hit, all, .. } => *all || *hit == node,
-            // It hits the current leader, which can be any node.
+            // This fault hits the current leader, which can be any node.
             Fault::Depose { .. } => true,
-            // It also hits the nodes that connect to these.
+            // This fault also hits the nodes that connect to the listed nodes.
             Fault::Reset { .. } => true,
             _ => false,
         };
         let during = |scheduled: &ScheduledFault| {
-            // These come at an unknown time, such as a later disk operation.
+            // These faults take effect at an unknown time, such as at a later disk operation.
             let comes_later = matches!(scheduled.fault, Fault::Crash { operation, .. }
                 if operation > 0)
                 || matches!(

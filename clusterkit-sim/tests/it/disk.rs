@@ -11,7 +11,8 @@ use clusterkit_sim::disk::SimDisk;
 use clusterkit_sim::{Rng, Unsynced};
 
 const SECTOR: usize = 512;
-/// Several sectors and pages, with an end in the middle of both.
+/// The maximum length of a file. It spans several sectors and pages, and ends in the middle of a
+/// sector and of a page.
 const LENGTH_MAX: u64 = 20_000;
 
 /// The current content of a file and its possible contents after a crash.

@@ -1,4 +1,5 @@
-//! Runs random schemas and statements, with crashes, snapshots and migrations, beside one plain database. `SEEDS=from..to` chooses the runs.
+//! Runs random schemas and statements, with crashes, snapshots and migrations, and compares the
+//! store with one plain database. `SEEDS=from..to` chooses the runs.
 
 use std::fs;
 
@@ -16,7 +17,7 @@ use rows::{Run, dump, rows};
 const P: PartitionId = PartitionId(0);
 const TABLES: usize = 3;
 
-/// The store gets the migrations of its seed in place of these.
+/// A schema with placeholder migrations. The store gets the migrations of its seed instead.
 struct Random;
 
 impl Schema for Random {
@@ -143,7 +144,7 @@ fn statement(rng: &mut Rng) -> String {
     fills.into_iter().fold(pick(rng, &choices), fill)
 }
 
-/// What the store must behave like.
+/// The reference model: a plain database, which the store must behave like.
 struct Plain {
     sql: Connection,
     applied: usize,
@@ -177,7 +178,7 @@ impl Plain {
     }
 }
 
-/// An upgrade to the version, or a command at it with the answer that it must get.
+/// An upgrade to `version`, or a command at that version with the answer that it must get.
 struct Entry {
     version: u32,
     command: Option<(Run, Result<Vec<String>, String>)>,
@@ -208,7 +209,8 @@ impl Replica {
         }
     }
 
-    /// Applies the entries that it lacks. They are so far apart that a failed migration is due at each.
+    /// Applies the entries that this replica lacks. Their timestamps are so far apart that a failed
+    /// migration is retried at each entry.
     fn catch_up(&self, log: &[Entry]) {
         self.store.sync(P).unwrap();
         let kept = self
@@ -240,7 +242,7 @@ impl Replica {
         }
     }
 
-    /// Returns what a kill would leave now.
+    /// Returns a copy of the files as a kill would leave them now.
     fn image(&self) -> TempDir {
         let image = tempfile::tempdir().unwrap();
         fs::create_dir(image.path().join("sqlite")).unwrap();

@@ -108,7 +108,8 @@ fn deposit(account: u64, cents: i64) -> Run {
     Run::new(&account.to_string(), &insert)
 }
 
-/// Returns the entries of the accounts 0 to 7 that have a memo or none. It waits for the second migration.
+/// Counts the entries of the accounts 0 to 7, with or without a memo. The query waits for the
+/// second migration.
 async fn count(client: &Client) -> u64 {
     let mut sum = 0;
     for account in 0..8 {

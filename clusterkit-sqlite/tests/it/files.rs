@@ -1,4 +1,5 @@
-//! The files of a store: their number, their damage, their stored form, and the split of their snapshots.
+//! The files of a store: their number, their damage, their stored form, and the split of their
+//! snapshots.
 
 use std::fs;
 use std::sync::mpsc::channel;
@@ -159,7 +160,7 @@ fn a_split_keeps_the_rows_of_its_keys_and_rebuilds_the_full_text_index() {
     );
 }
 
-/// The samples are stored data. `BLESS=1` writes those that are missing.
+/// The samples are part of the storage format. `BLESS=1` writes the missing samples.
 #[test]
 fn the_first_format_of_a_file_and_of_a_page_opens() {
     let golden = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");

@@ -1,5 +1,6 @@
-//! The databases that a release has stored open whole, on every replica: the samples `sqlite` in
-//! `clusterkit-examples/tests/releases`. The ledger here is the application that wrote them, so its SQL and its calls never change.
+//! Checks that the databases which a release has stored open without loss, on every replica. They
+//! are the samples `sqlite` in `clusterkit-examples/tests/releases`. The ledger here is the
+//! application that wrote them, so its SQL and its calls never change.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -183,7 +184,8 @@ impl Sample {
         }
     }
 
-    /// Books an entry for each account, checks that it follows the stored ones, and adds it to the manifest.
+    /// Books an entry for each account, checks that it follows the stored entries, and adds it to
+    /// the manifest.
     async fn book(&mut self) {
         let client = self.client().await;
         for (account, expected) in &mut self.manifest.statements {
@@ -214,7 +216,8 @@ async fn read(client: &Client, account: &str) -> String {
     client.read(&Statement { account }).await.unwrap()
 }
 
-/// Returns the statement from the replica on `node`, once that has every write that was acknowledged before.
+/// Returns the statement from the replica on `node`, once that replica has every write that was
+/// acknowledged before the call.
 async fn read_locally(node: &Node, account: &str) -> String {
     let partition = node.partition(account.as_bytes());
     let mut ticks = tokio::time::interval(Duration::from_millis(20));
@@ -247,7 +250,8 @@ async fn the_databases_of_every_release_open_whole() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_databases_of_every_release_open_with_one_member_missing() {
     for mut sample in Sample::all("sqlite") {
-        // Only these two were in sync. After their crash, either would wait for the other until the repair delay ends.
+        // Only these two nodes were in sync. After their crash, either of them alone would wait for
+        // the other until the repair delay ends.
         sample.start(&[1, 2]).await;
         sample.check().await;
         sample.book().await;

@@ -1,4 +1,5 @@
-//! A command that is any SQL, and rows as text. The tests of the store include this file too.
+//! A command that runs arbitrary SQL, and rows as text. The unit tests of the store include this
+//! file too.
 
 use clusterkit_replica::typed::TypedCommand;
 use rusqlite::fallible_iterator::FallibleIterator as _;

@@ -1,4 +1,4 @@
-//! [`Shelf`]: a store without a node, whose commands are any SQL.
+//! [`Shelf`]: a store without a node, whose commands are arbitrary SQL.
 
 use std::cell::Cell;
 
@@ -15,7 +15,8 @@ pub(crate) const P: PartitionId = PartitionId(0);
 /// 2024-02-29 23:59:58.250 in UTC.
 pub(crate) const START: u64 = 1_709_251_198_250;
 
-/// Declares a schema whose commands are any SQL. The SQL `panic` panics, and one with `-- 2` needs the second migration.
+/// Declares a schema whose commands are arbitrary SQL. The SQL text `panic` panics, and a command
+/// that contains `-- 2` needs the second migration.
 macro_rules! schema {
     ($name:ident = $migrations:expr $(, $keys:expr)?) => {
         struct $name;
@@ -41,7 +42,7 @@ macro_rules! schema {
 }
 pub(crate) use schema;
 
-/// Runs each line. The error of one that begins with `?` is ignored.
+/// Runs each line of `text`. The error of a line that begins with `?` is ignored.
 pub(crate) fn run_steps(sql: &rusqlite::Connection, text: &str) -> rusqlite::Result<Vec<String>> {
     let mut found = Vec::new();
     for line in text.lines() {
@@ -118,7 +119,8 @@ impl<S: Schema<Op = Run>> Shelf<S> {
             .unwrap();
     }
 
-    /// Applies the commands as one batch. Returns the rows of each, joined by spaces, or its rejection.
+    /// Applies the commands as one batch. Returns the rows of each, joined by spaces, or its
+    /// rejection.
     pub(crate) fn batch(&self, commands: &[&str]) -> Vec<Result<String, String>> {
         let writes = commands.iter().map(|sql| self.entry(Run::new("", sql)));
         let answers = self.store.apply_batch(P, writes.collect()).unwrap();

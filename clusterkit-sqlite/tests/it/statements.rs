@@ -1,4 +1,4 @@
-//! What commands and queries may do, and what their errors do.
+//! What commands and queries may do, and the effects of their errors.
 
 use std::time::Duration;
 

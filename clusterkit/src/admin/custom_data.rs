@@ -1,8 +1,8 @@
 //! Custom data: small values on which all nodes of the cluster agree.
 //!
-//! Every node can write; the Raft log orders the writes. Reads return what this node has applied. Custom
-//! data is for configuration and coordination, not for the application's own data: at most 1 MiB a
-//! value, 4,096 keys, and 64 MiB in total.
+//! Every node can write; the Raft log orders the writes. Reads return what this node has applied.
+//! Custom data is for configuration and coordination, not for the application's own data: at most 1
+//! MiB a value, 4,096 keys, and 64 MiB in total.
 
 use std::sync::Arc;
 
@@ -34,8 +34,9 @@ pub struct DataWatch {
 }
 
 impl DataWatch {
-    /// Returns the current value at the first call. Later calls wait until the key is written or deleted, and return
-    /// its latest value: values in between may be skipped. `None` means that the key does not exist.
+    /// Returns the current value at the first call. Later calls wait until the key is written or
+    /// deleted, and return its latest value: values in between may be skipped. `None` means that
+    /// the key does not exist.
     ///
     /// # Errors
     /// [`NodeError::Propose`] with [`ProposeError::Stopped`] when this node is no longer a member.
@@ -91,7 +92,8 @@ impl ClusterKit {
     ///
     /// # Errors
     /// [`NodeError::Propose`]: rejected with the field, value and limit when key or value are too
-    /// large, or all custom data would exceed 64 MiB; `Unknown` when the value may or may not have been written.
+    /// large, or all custom data would exceed 64 MiB; `Unknown` when the value may or may not have
+    /// been written.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -159,7 +161,8 @@ impl ClusterKit {
         })
     }
 
-    /// Returns a watch on `key`, which yields its value now and after each change that this node applies.
+    /// Returns a watch on `key`, which yields its value now and after each change that this node
+    /// applies.
     ///
     /// # Examples
     /// ```no_run

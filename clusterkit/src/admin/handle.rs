@@ -18,8 +18,8 @@ use crate::security::ca::Overlap;
 
 /// Operator commands for a running cluster, returned by [`ClusterKit::admin`].
 ///
-/// Every node accepts every command, and forwards changes to the leader. The HTTP endpoints under `/v1` offer the same
-/// commands.
+/// Every node accepts every command, and forwards changes to the leader. The HTTP endpoints under
+/// `/v1` offer the same commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Admin<'a> {
     pub(crate) node: &'a ClusterKit,
@@ -27,13 +27,15 @@ pub struct Admin<'a> {
 }
 
 impl ClusterKit {
-    /// Takes the next step of `clusterkit prestop`. Returns what this node waits for, `None` when it may stop.
+    /// Takes the next step of `clusterkit prestop`. Returns what this node waits for, `None` when
+    /// it may stop.
     #[doc(hidden)] // for the simulator
     pub async fn prestop(&self, desired: Option<DesiredSize>) -> Option<String> {
         self.inner.prestop.step(desired).await
     }
 
-    /// Returns the operator commands: drain, remove and weigh nodes, rebalance, explain, pause.
+    /// Returns the operator commands: drain and remove nodes, change their weights, rebalance,
+    /// explain, pause.
     #[must_use]
     pub const fn admin(&self) -> Admin<'_> {
         Admin {
@@ -44,8 +46,8 @@ impl ClusterKit {
 }
 
 impl<'a> Admin<'a> {
-    /// Attributes the changes that follow to `operator`, at most 128 bytes. The Raft log keeps the name, and events
-    /// have it in [`Event::by`](crate::event::Event::by).
+    /// Attributes the changes that follow to `operator`, a name of at most 128 bytes. The Raft log
+    /// keeps the name, and events have it in [`Event::by`](crate::event::Event::by).
     ///
     /// # Examples
     /// ```
@@ -71,7 +73,7 @@ impl<'a> Admin<'a> {
 }
 
 impl Admin<'_> {
-    /// Moves the data of `node` to other nodes. It stays a member. [`undrain`](Self::undrain)
+    /// Moves the data of `node` to other nodes. The node stays a member. [`undrain`](Self::undrain)
     /// cancels the drain.
     ///
     /// # Errors
@@ -104,8 +106,8 @@ impl Admin<'_> {
             .map(|_| ())
     }
 
-    /// Removes a node from the cluster permanently. Refused while the node holds data, unless `force` is set. With
-    /// `force`, the last replica of that data may be lost.
+    /// Removes a node from the cluster permanently. Refused while the node holds data, unless
+    /// `force` is set. With `force`, the last replica of that data may be lost.
     ///
     /// # Errors
     /// [`NodeError`] when there is no such node, or it still holds data.
@@ -170,7 +172,7 @@ impl Admin<'_> {
     /// Previews `adjustment`: returns what it would move, without carrying it out.
     ///
     /// # Errors
-    /// [`NodeError`], the same that the change itself would return.
+    /// The same [`NodeError`] that the change itself would return.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -197,8 +199,8 @@ impl Admin<'_> {
         adjusted.await.map(|_| ())
     }
 
-    /// Changes the failure domain of `node`, at most 256 bytes; an empty text removes it. The
-    /// cluster then moves data where the new zone requires it.
+    /// Changes the failure domain of `node` to `zone`, which has at most 256 bytes. An empty string
+    /// removes the zone. The cluster then moves data where the new zone requires it.
     ///
     /// # Errors
     /// [`NodeError`] when there is no such node, or the text is too long.
@@ -215,8 +217,8 @@ impl Admin<'_> {
         adjusted.await.map(|_| ())
     }
 
-    /// Changes the number of replicas of every partition, 1 to 7, including the primary. The cluster then adds or
-    /// removes replicas.
+    /// Changes the number of replicas of every partition, 1 to 7, including the primary. The
+    /// cluster then adds or removes replicas.
     ///
     /// # Errors
     /// [`NodeError`] when the number is out of bounds.
@@ -231,7 +233,8 @@ impl Admin<'_> {
         self.configure(change).await
     }
 
-    /// Raises `min_in_sync` to that of this node's options, as long as one replica may still fail.
+    /// Raises the cluster's `min_in_sync` to the value in this node's options, provided that one
+    /// replica may still fail.
     #[doc(hidden)] // for the agent
     pub async fn raise_min_in_sync(self) -> Result<(), NodeError> {
         let wanted = self.node.inner.settings.config.min_in_sync;
@@ -264,7 +267,7 @@ impl Admin<'_> {
         adjusted.await.map(|_| ())
     }
 
-    /// Changes what writes wait for, or the zones of the primaries.
+    /// Changes which acknowledgements writes wait for, or the preferred zones of the primaries.
     ///
     /// # Errors
     /// [`NodeError`] if the zones are invalid.
@@ -281,11 +284,13 @@ impl Admin<'_> {
             .map(drop)
     }
 
-    /// Creates a token, records its public part in the Raft log, and returns it. The cluster does not keep the secret.
-    /// A join token expires after one day; others are valid until they are revoked.
+    /// Creates a token, records its public part in the Raft log, and returns it. The cluster does
+    /// not keep the secret. A join token expires after one day; others are valid until they are
+    /// revoked.
     ///
     /// # Errors
-    /// [`NodeError::NotSecured`], [`NodeError::NoAuthority`], or the reason why the cluster rejects the name.
+    /// [`NodeError::NotSecured`], [`NodeError::NoAuthority`], or the reason why the cluster rejects
+    /// the name.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -310,16 +315,17 @@ impl Admin<'_> {
         revoked.await.map(|_| ())
     }
 
-    /// Rotates the cluster's CA, which signs the certificates of its nodes. Running nodes get new certificates without
-    /// a restart, and no request fails. Returns until when clients also trust the previous CA.
+    /// Rotates the cluster's CA, which signs the certificates of its nodes. Running nodes get new
+    /// certificates without a restart, and no request fails. Returns the time until which clients
+    /// also trust the previous CA.
     ///
-    /// Returns `None` if the previous CA is no longer trusted: after [`Overlap::None`], or if its key was lost on every
-    /// node. Then create new tokens for joining and for Rust clients.
+    /// Returns `None` if the previous CA is no longer trusted: after [`Overlap::None`], or if its
+    /// key was lost on every node. Then create new tokens for joining and for Rust clients.
     ///
     /// # Errors
-    /// [`NodeError::NotSecured`], [`NodeError::Invalid`] with the limits of an overlap, [`NodeError::Authority`] if a
-    /// node that may hold the key of the previous CA is unreachable, or [`NodeError::Propose`] during the overlap of an
-    /// earlier rotation.
+    /// [`NodeError::NotSecured`], [`NodeError::Invalid`] with the limits of an overlap,
+    /// [`NodeError::Authority`] if a node that may hold the key of the previous CA is unreachable,
+    /// or [`NodeError::Propose`] during the overlap of an earlier rotation.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -328,10 +334,12 @@ impl Admin<'_> {
         self.node.inner.security.rotate_authority(overlap).await
     }
 
-    /// Returns whether `nodes` may be stopped together. If not, the result says what would be lost: the last live
-    /// replica of a partition, [`min_in_sync`](crate::cluster::ClusterConfig::min_in_sync), or the quorum.
+    /// Returns whether `nodes` may be stopped together. If not, the result says what would be lost:
+    /// the last live replica of a partition,
+    /// [`min_in_sync`](crate::cluster::ClusterConfig::min_in_sync), or the quorum.
     ///
-    /// The result reflects everything that was committed before the call, but not nodes that stop later.
+    /// The result reflects everything that was committed before the call, but not nodes that stop
+    /// later.
     ///
     /// # Errors
     /// [`NodeError::UnknownNode`] with the first node that is not a member. [`NodeError::Propose`]
@@ -391,8 +399,9 @@ impl Admin<'_> {
         self.node.inner.planner.explain(None, Some(node)).await
     }
 
-    /// Returns the last plans in the Raft log that changed something, newest first, as far as this node
-    /// remembers them. Each has its proof, if the strategy of this node can compute one.
+    /// Returns the last plans in the Raft log that changed something, newest first, as far as this
+    /// node remembers them. Each plan comes with its proof, if the placement strategy of this node
+    /// can compute one.
     ///
     /// # Errors
     /// [`NodeError::Placement`] when a proof cannot be computed.

@@ -11,8 +11,8 @@ use crate::admin::Admin;
 use crate::error::NodeError;
 
 impl Admin<'_> {
-    /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all settings. From then on,
-    /// [`Options::balance`](crate::Options::balance) is ignored.
+    /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all
+    /// settings. From then on, [`Options::balance`](crate::Options::balance) is ignored.
     ///
     /// # Errors
     /// [`NodeError`] when a setting is outside its limits, or a node is too old.
@@ -28,11 +28,13 @@ impl Admin<'_> {
         Ok(setting.await.map(drop)?)
     }
 
-    /// Starts to make `to` the primary of `partition`. If it has no replica, it takes that of the current primary. For an
-    /// hour, neither a plan nor the balancer moves the partition, except to repair or drain it.
+    /// Starts to make `to` the primary of `partition`. If `to` has no replica of the partition, the
+    /// current primary's replica moves to it. For an hour, neither a plan nor the balancer moves
+    /// the partition, except to repair or drain it.
     ///
     /// # Errors
-    /// [`NodeError`] when there is no such node, when it cannot take the partition, or while other moves are in progress.
+    /// [`NodeError`] when there is no such node, when it cannot take the partition, or while other
+    /// moves are in progress.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.

@@ -27,9 +27,9 @@ const LEADER_CHANGE: Duration = Duration::from_secs(10);
 
 impl Admin<'_> {
     /// Returns all operations that are running in the cluster, as this node knows them: each with
-    /// its progress, its deadline and the conditions that it waits for. Copies have the progress
-    /// that their applications report ([`Copying`](crate::hooks::Copying)). Only the leader knows of protected
-    /// mode, and lists it as a blocker.
+    /// its progress, its deadline and the conditions that it waits for. The copy of a replica has
+    /// the progress that the application reports ([`Copying`](crate::hooks::Copying)). Only the
+    /// leader knows of protected mode, and lists it as a blocker.
     #[must_use]
     pub fn operations(self) -> Vec<Operation> {
         self.node.inner.operations()
@@ -57,14 +57,15 @@ impl Admin<'_> {
         Ok(())
     }
 
-    /// Moves all roles of `node` to other nodes until [`Self::cancel_intent`]. In-sync replicas take over its primaries
-    /// once its work on them has ended. The call returns after that. If `node` is the Raft leader, it transfers
-    /// leadership soon after. `node` keeps its replicas, and no data moves. Replaces an earlier intent for `node`.
+    /// Moves all roles of `node` to other nodes until [`Self::cancel_intent`]. In-sync replicas
+    /// take over its primaries once its work on them has ended. The call returns after that. If
+    /// `node` is the Raft leader, it transfers leadership soon after. `node` keeps its replicas,
+    /// and no data moves. Replaces an earlier intent for `node`.
     ///
     /// # Errors
     /// [`NodeError::Propose`] with the partitions that no other node could take over now; with
-    /// `force`, `node` stays the primary of those. [`NodeError::UnknownNode`] when there is no such
-    /// node.
+    /// `force`, `node` stays the primary of those partitions. [`NodeError::UnknownNode`] when there
+    /// is no such node.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -73,15 +74,16 @@ impl Admin<'_> {
     }
 
     /// Announces that the process of `node` will stop and start again within `ttl`, 1 second to 24
-    /// hours. `node` hands over its roles as with [`Self::handover`]. While it is down, its replicas
-    /// are not rebuilt on other nodes. The intent ends when the node has started again,
+    /// hours. `node` hands over its roles as with [`Self::handover`]. While it is down, its
+    /// replicas are not rebuilt on other nodes. The intent ends when the node has started again,
     /// when `ttl` has passed, or with [`Self::cancel_intent`]. The node then gets its share of
     /// primaries back as soon as it is in sync.
     ///
     /// # Errors
-    /// As [`Self::handover`]. Also [`NodeError::Propose`] when `ttl` is out of bounds, and, unless forced, when
-    /// partitions would have no live in-sync replica without `node`, or fewer than `min_in_sync`; the error names them.
-    /// The quorum is not checked: [`Self::reserve_stop`] does that.
+    /// As [`Self::handover`]. Also [`NodeError::Propose`] when `ttl` is out of bounds, and, unless
+    /// forced, when partitions would have no live in-sync replica without `node`, or fewer than
+    /// `min_in_sync`; the error names them. The quorum is not checked: [`Self::reserve_stop`] does
+    /// that.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -96,12 +98,13 @@ impl Admin<'_> {
             .await
     }
 
-    /// Does what [`Self::restart_intent`] does if [`Self::may_stop`] finds no risk, atomically. While the reservation
-    /// lasts, `node` counts as stopped. So concurrent reservations never cost the quorum.
+    /// Atomically checks that [`Self::may_stop`] finds no risk, and does what
+    /// [`Self::restart_intent`] does. While the reservation lasts, `node` counts as stopped. So
+    /// concurrent reservations never cause the loss of the quorum.
     ///
     /// # Errors
-    /// [`NodeError::Propose`] with the risks if the cluster cannot spare `node` now: try again later. Otherwise as
-    /// [`Self::restart_intent`].
+    /// [`NodeError::Propose`] with the risks if the cluster cannot spare `node` now: try again
+    /// later. Otherwise as [`Self::restart_intent`].
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -191,7 +194,8 @@ impl Admin<'_> {
     /// placement are never paused. Pausing the same work again changes the `reason`.
     ///
     /// The leader still plans the work that is not paused. For example, while balance is paused,
-    /// lost replicas are replaced and drains continue. After [`Self::resume`], the leader replans the paused work.
+    /// lost replicas are replaced and drains continue. After [`Self::resume`], the leader replans
+    /// the paused work.
     ///
     /// # Errors
     /// [`NodeError`] when `reason` is longer than 256 bytes; empty is allowed.
@@ -245,7 +249,8 @@ impl Admin<'_> {
         self.switch(&Adjustment::Acknowledge).await
     }
 
-    /// Lets the replicated partitions whose timestamps are in the future return to the present.
+    /// Lets the timestamps of replicated partitions go back to the current time, if they are in the
+    /// future.
     ///
     /// # Errors
     /// [`NodeError::Propose`] when Raft is unavailable.
@@ -289,9 +294,10 @@ impl ClusterKit {
     /// leader learns of it at once. The status is valid until the next call, or until the process
     /// ends.
     ///
-    /// An [`Health::Unhealthy`] node hands its primaries over to in-sync replicas on other nodes, where there are any,
-    /// and gets no new ones. It keeps its replicas, and no data moves. A node that reports [`Health::Down`] issues no
-    /// ownership tokens from this call on. It is marked down as soon as its lease has expired, although it runs.
+    /// An [`Health::Unhealthy`] node hands its primaries over to in-sync replicas on other nodes,
+    /// where there are any, and gets no new primaries. It keeps its replicas, and no data moves. A
+    /// node that reports [`Health::Down`] issues no ownership tokens from this call on. It is
+    /// marked down as soon as its lease has expired, although it is still running.
     ///
     /// # Errors
     /// [`ConfigError`] when `reason` is too long; nothing is changed.

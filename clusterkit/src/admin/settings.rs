@@ -1,5 +1,6 @@
-//! The options of this node that a running cluster does not take over by itself. An operator may have changed those
-//! settings on purpose, so the node adopts only its first zone, and warns of the rest.
+//! The options of this node that a running cluster does not adopt automatically. An operator may
+//! have changed those settings on purpose, so the node applies its zone only if it has none in the
+//! cluster yet, and warns about the other options.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +15,12 @@ use crate::config::options::Protection;
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
 
-/// The pause before a proposal of the zone is repeated.
+/// The pause before the proposal of the zone is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl Inner {
-    /// Adopts the first zone of this node, and logs the options that have no effect. Never returns.
+    /// Applies the zone from this node's options if the node has none in the cluster yet, and logs
+    /// the options that have no effect. Never returns.
     pub(crate) async fn apply_options(&self) {
         let mut phase = self.local.phase.subscribe();
         // The sender lives as long as `self`.
@@ -40,7 +42,8 @@ impl Inner {
         std::future::pending().await
     }
 
-    /// Returns whether this node has a zone only in its options, and no operator is known to have removed it.
+    /// Returns whether this node has a zone only in its options, and no operator is known to have
+    /// removed it.
     fn lacks_zone(&self, state: &ClusterState) -> bool {
         let Some(me) = self.local.raft_id().and_then(|me| state.node(me)) else {
             return false;
@@ -71,7 +74,7 @@ impl Inner {
             ));
         };
         let mut change = requested.config;
-        // Its default depends on the replication factor.
+        // The default of `min_in_sync` depends on the replication factor.
         let derived = change
             .replication_factor
             .map(|_| self.settings.config.min_in_sync);
@@ -141,7 +144,9 @@ impl Inner {
         warnings
     }
 
-    /// A member keeps the token with which it has joined, and ignores another one in its options.
+    /// Returns whether the options name a token that is neither this member's nor known to the
+    /// cluster. A member keeps the token with which it has joined, and ignores a different token in
+    /// its options.
     fn has_unknown_token(&self, state: &ClusterState) -> bool {
         let (Protection::Secured(Some(token)), Some(credentials)) =
             (&self.settings.protection, &self.security.credentials)

@@ -73,8 +73,8 @@ impl HostPort {
         self.host == "localhost" || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 
-    /// Returns the address with `host` in place of "every interface", which would mean another
-    /// machine to each node that reads it.
+    /// Returns the address with `host` in place of "every interface". Each node that reads such a
+    /// wildcard would take it to mean a different machine.
     pub(crate) fn on(self, host: &str) -> Self {
         if self.is_wildcard() {
             Self {
@@ -94,9 +94,10 @@ impl HostPort {
 
 /// Returns the address that a node announces when it is bound to `listen`.
 ///
-/// If `listen` means every interface, this is the loopback address when all seeds are on it, and
-/// otherwise the address of the interface that leads to the first seed on another interface: Debian maps a machine's own
-/// name to 127.0.1.1. Without such a seed, it is the address of the interface of the default route.
+/// If `listen` means every interface, the result depends on the seeds. If all seeds are loopback
+/// addresses, it is the loopback address. Otherwise it is the address of the interface that leads
+/// to the first seed that is not reached over loopback (Debian maps a machine's own name to
+/// 127.0.1.1). Without such a seed, it is the address of the interface of the default route.
 pub(crate) fn advertised(listen: &HostPort, seeds: &[HostPort], network: &dyn Network) -> HostPort {
     if !listen.is_wildcard() {
         return listen.clone();
@@ -119,7 +120,8 @@ pub(crate) fn advertised(listen: &HostPort, seeds: &[HostPort], network: &dyn Ne
     }
 }
 
-/// Returns a seed on another machine, which cannot reach a loopback address of this one.
+/// Returns a seed on another machine, if there is one. Such a seed cannot reach a loopback address
+/// of this machine.
 pub(crate) async fn remote_seed<'a>(
     seeds: &'a [HostPort],
     network: &dyn Network,

@@ -42,14 +42,16 @@ pub trait Entropy: Debug + Send + Sync + 'static {
     /// Returns 16 bytes that are globally unique.
     fn id(&self) -> [u8; 16];
 
-    /// Returns a random number that distinguishes this process from one on a copy of its directory.
+    /// Returns a random number that distinguishes this process from a process that runs on a copy
+    /// of its directory.
     fn number(&self) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = self.id();
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }
 
-    /// Returns the seed of a new key or token. `None`, the default: the operating system makes the key. A simulation returns a
-    /// seed, so that it can be repeated.
+    /// Returns the seed of a new key or token. With `None`, which is the default, the key comes
+    /// from the operating system's randomness. A simulation returns a seed, so that its runs are
+    /// reproducible.
     fn seed(&self) -> Option<[u8; 32]> {
         None
     }

@@ -1,13 +1,16 @@
-//! Reads the files that options name, such as tokens and certificates, and the stamp of the executable.
+//! Reads the files that options name, such as tokens and certificates, and the stamp of the
+//! executable.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _};
 use std::path::Path;
 
-/// Far more than any bundle of certificates. A wrong path may name a database or a device.
+/// The size limit for these files. It is far more than any bundle of certificates, but a wrong path
+/// may name a database or a device.
 const FILE_MAX_BYTES: usize = 16 << 20;
 
-/// Reads a file that the operator has named. The error says what is wrong with it.
+/// Reads a file that the operator has named. The error describes the requirement that the file does
+/// not meet.
 pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, String> {
     let mut content = Vec::new();
     let limited = File::open(file).map(|file| file.take(FILE_MAX_BYTES as u64 + 1));
@@ -19,7 +22,8 @@ pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Returns the size of this process's executable and the time of its last change, which a new build alters.
+/// Returns the size of this process's executable and the time of its last change, which a new build
+/// alters.
 pub(crate) fn executable_stamp() -> Option<(u64, std::time::SystemTime)> {
     let file = std::env::current_exe().ok()?.metadata().ok()?;
     Some((file.len(), file.modified().ok()?))

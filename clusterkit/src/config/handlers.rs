@@ -1,4 +1,5 @@
-//! The application's handlers for messages (`node/messaging.rs`) and HTTP requests (`service/tower.rs`).
+//! The application's handlers for messages (`node/messaging.rs`) and HTTP requests
+//! (`service/tower.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +17,8 @@ use crate::rt::runtime::Runtimes;
 /// Builds the handler for paths that are not the cluster's, once the node has its runtimes.
 pub(crate) type Program = Arc<dyn Fn(&Runtimes) -> Arc<dyn Handler> + Send + Sync>;
 
-/// Handles requests from the application on other members: see [`Options::answer`](crate::Options::answer).
+/// Handles requests from the application on other members: see
+/// [`Options::answer`](crate::Options::answer).
 #[doc(alias = "RequestHandler")]
 #[async_trait]
 pub trait Answerer: Send + Sync + 'static {

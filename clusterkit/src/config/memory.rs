@@ -1,4 +1,5 @@
-//! [`MemoryBudget`]: divides the memory of the process among the pools of a node. The manual's page "Limits" has the table.
+//! [`MemoryBudget`]: divides the memory of the process among the pools of a node. The manual's page
+//! "Limits" has the table.
 
 use std::path::Path;
 
@@ -18,7 +19,8 @@ pub enum Pool {
     Store,
     /// The remembered request ids.
     RequestIds,
-    /// The operations in flight. Partitions that wait for an unresponsive peer have as much again.
+    /// The operations in flight. Partitions that wait for an unresponsive peer get a second budget
+    /// of the same size.
     Writes,
     /// The entries that wait for a blocking store.
     Backlog,
@@ -26,11 +28,12 @@ pub enum Pool {
     Snapshots,
     /// The tails of all logs.
     Tails,
-    /// The same, while a member is away that may return with its data.
+    /// The tails of all logs, while a member is away that may return with its data.
     LongTails,
     /// The entries that a replica which has halted or is catching up has yet to apply.
     Retained,
-    /// What the WAL may grow by between two compactions. Its pages in the cache count against a container's limit.
+    /// How much the WAL may grow between two compactions. Its pages in the page cache count against
+    /// a container's limit.
     Wal,
 }
 
@@ -39,7 +42,7 @@ impl MemoryBudget {
     #[must_use]
     #[rustfmt::skip]
     pub fn share(self, pool: Pool) -> usize {
-        // A minimum leaves room for the largest operation.
+        // The minimum sizes leave room for the largest operation.
         let (divisor, min, max) = match pool {
             Pool::Bodies     => (8,  32 << 20, 512 << 20),
             Pool::Store      => (8,  4 << 10,  64 << 20),
@@ -62,7 +65,8 @@ impl MemoryBudget {
     }
 }
 
-/// Returns the lowest memory limit of the cgroup of this process and its ancestors, in version 1 or 2.
+/// Returns the lowest memory limit of the cgroup of this process and its ancestors, in version 1
+/// or 2.
 fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     let groups = read(Path::new("/proc/self/cgroup"))?;
     let limit_of = |line: &str| {

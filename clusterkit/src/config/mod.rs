@@ -1,4 +1,5 @@
-//! What a node is started with: options, timing profiles, its environment, and the application's store and handlers.
+//! What a node is started with: options, timing profiles, its environment, and the application's
+//! store and handlers.
 
 pub(crate) mod address;
 pub(crate) mod environment;

@@ -1,7 +1,8 @@
 //! The configuration of one node: two required options, defaults for the rest.
 //!
 //! [`Options`] collects the values. [`Options::validate`] checks them and returns `Settings`
-//! (`options/settings.rs`), before the node opens a file or a port. Settings that all nodes share are in [`ClusterConfig`].
+//! (`options/settings.rs`), before the node opens a file or a port. Settings that all nodes share
+//! are in [`ClusterConfig`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,7 +34,8 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-// Rustdoc shows the methods in the order of these modules. The empty lines keep rustfmt from sorting them.
+// Rustdoc shows the methods in the order of these modules. The empty lines keep rustfmt from
+// sorting them.
 mod required;
 
 mod variables;
@@ -77,15 +79,18 @@ pub(crate) use settings::{Protection, RAFT};
 
 /// The options of one node.
 ///
-/// Only the id and the address are required: pass them to [`new`](Self::new), or let [`from_env`](Self::from_env) read them.
-/// Most clusters also set [`join`](Self::join) and [`data_dir`](Self::data_dir). The other methods are grouped by subject:
+/// Only the id and the address are required: pass them to [`new`](Self::new), or let
+/// [`from_env`](Self::from_env) read them. Most clusters also set [`join`](Self::join) and
+/// [`data_dir`](Self::data_dir). The other methods are grouped by subject:
 ///
-/// - **The cluster:** [addresses and joining](#addresses-and-joining), [partitions and replicas](#partitions-and-replicas),
-///   [the write policy](#write-policy) and [security](#security-and-endpoints).
-/// - **The application:** [disk and memory](#disk-and-memory), [hooks and handlers](#hooks-and-handlers) and
-///   [versions](#versions-of-the-application).
-/// - **Tuning:** [moves](#moves), [balancing by load](#balancing-by-load), [leases and shutdown](#leases-and-shutdown),
-///   [platforms](#platforms), [the control plane](#the-control-plane) and [replaceable parts](#replaceable-parts).
+/// - **The cluster:** [addresses and joining](#addresses-and-joining), [partitions and
+///   replicas](#partitions-and-replicas), [the write policy](#write-policy) and
+///   [security](#security-and-endpoints).
+/// - **The application:** [disk and memory](#disk-and-memory), [hooks and
+///   handlers](#hooks-and-handlers) and [versions](#versions-of-the-application).
+/// - **Tuning:** [moves](#moves), [balancing by load](#balancing-by-load), [leases and
+///   shutdown](#leases-and-shutdown), [platforms](#platforms), [the control
+///   plane](#the-control-plane) and [replaceable parts](#replaceable-parts).
 ///
 /// # Examples
 /// ```
@@ -128,7 +133,7 @@ pub struct Options {
     leave_timeout: Option<Duration>,
     forget_delay: Duration,
     is_on_kubernetes: Option<bool>,
-    /// Whether the environment is that of a pod.
+    /// Whether the environment variables show that the process runs in a Kubernetes pod.
     is_in_pod: bool,
     catch_signals: bool,
     delegates_ownership: bool,

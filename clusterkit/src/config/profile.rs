@@ -1,4 +1,5 @@
-//! The timeouts of a cluster, as named profiles whose values fit together, and those of a shutdown.
+//! The timeouts of a cluster, as named profiles whose values fit together, and the timeouts of a
+//! shutdown.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -7,10 +8,11 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::detector::DetectorConfig;
 use clusterkit_core::lease::LeaseTiming;
 
-/// The timeout of a graceful shutdown, unless [`Options::stop_limit`](crate::Options::stop_limit) sets another one.
+/// The timeout of a graceful shutdown, unless [`Options::stop_limit`](crate::Options::stop_limit)
+/// sets another one.
 pub const STOP_LIMIT: Duration = Duration::from_secs(2);
 
-/// One part in this many of the shutdown timeout is reserved for closing connections and files.
+/// The shutdown timeout divided by this number is reserved for closing connections and files.
 pub(crate) const CLOSING: u32 = 5;
 
 /// The bounds of `Options::stop_limit`.
@@ -21,32 +23,35 @@ pub(crate) const STOP_LIMITS: RangeInclusive<Duration> =
 pub(crate) const BLOCKED_LIMITS: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(3_600);
 
-/// The bounds of the periods that zero turns off.
+/// The bounds of the durations that may range from zero to one year.
 pub(crate) const UP_TO_A_YEAR: RangeInclusive<Duration> =
     Duration::ZERO..=Duration::from_hours(365 * 24);
 
 /// How fast the cluster detects failures and reacts. In each profile, the times fit together; for
 /// this reason, single values cannot be set.
 ///
-/// A round trip between voters must take less than 50 ms with `Lan`, 20 ms with `Fast` and 250 ms with
-/// `Wan`. A later response does not confirm the leader, which then grants no leases.
+/// A round trip between voters must take less than 50 ms with `Lan`, 20 ms with `Fast` and 250 ms
+/// with `Wan`. A slower response does not confirm the leader, which then grants no leases.
 ///
 /// Up to three other nodes also probe each node, once per heartbeat interval. If only the leader
 /// does not receive the heartbeats of a node, it does not mark the node down, but transfers
-/// leadership to a member that can reach it. If no member can reach all nodes, the leader waits 20
-/// times as long as a lease and its margin last (21 s, 3.2 s, 105 s).
+/// leadership to a member that can reach that node. If no member can reach all nodes, the leader
+/// waits for 20 times the duration of a lease and its margin (21 s with `Lan`, 3.2 s with `Fast`,
+/// and 105 s with `Wan`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Profile {
-    /// One data centre. Heartbeats every 100 ms, a silent node is marked down after about 1.35 s,
-    /// one that refuses connections after 1.05 s. The election timeout is 300 to 360 ms.
+    /// For one data centre. Heartbeats are sent every 100 ms. A silent node is marked down after
+    /// about 1.35 s, and a node that refuses connections after 1.05 s. The election timeout is 300
+    /// to 360 ms.
     #[default]
     Lan,
-    /// Quiet machines and a fast network. Heartbeats every 25 ms, marked down after about 220 ms,
-    /// election timeout 130 to 160 ms. On a loaded machine, healthy nodes are marked down.
+    /// For lightly loaded machines and a fast network. Heartbeats are sent every 25 ms, a silent
+    /// node is marked down after about 220 ms, and the election timeout is 130 to 160 ms. On a
+    /// loaded machine, healthy nodes are marked down.
     Fast,
-    /// Several data centres. Heartbeats every 500 ms, marked down after about 6 s, election timeout
-    /// 1.7 to 2 s.
+    /// For several data centres. Heartbeats are sent every 500 ms, a silent node is marked down
+    /// after about 6 s, and the election timeout is 1.7 to 2 s.
     Wan,
 }
 
@@ -106,7 +111,7 @@ impl Timing {
     }
 }
 
-/// Checks that the option `name` has a value between the two `bounds`.
+/// Checks that the option `name` has a value within `limits`.
 pub(crate) fn check_time(
     name: &'static str,
     value: Duration,

@@ -2,23 +2,25 @@
 
 use std::io;
 
-/// The application's own storage. Beside the data, it keeps one short text for the node: the *label*.
+/// The application's own storage. Beside the data, it keeps one short text for the node: the
+/// *label*.
 ///
-/// A node knows which replicas it holds from the Raft log, not from the application's files. If those are lost while
-/// the node's data directory survives, an empty replica would be considered in sync, and after a restart of all nodes
-/// the others would copy from it. The label prevents that. The node reads it at start-up and then replaces it. If it is
-/// missing, comes from another node, or is older than the last process, none of this node's replicas is used as a
-/// source: another member takes over, and the application is told to copy every partition again
-/// ([`ChangeStage::Syncing`](crate::event::ChangeStage::Syncing) without
-/// [`behind_since`](crate::event::PartitionChanged::behind_since)). If no other in-sync replica exists, the event
-/// [`PartitionLost`](crate::event::PartitionLost) follows.
+/// A node knows which replicas it holds from the Raft log, not from the application's files. If
+/// those files are lost while the node's data directory survives, an empty replica would be
+/// considered in sync, and after a restart of all nodes the other replicas would copy from it. The
+/// label prevents that. The node reads the label at start-up and then replaces it. If the label is
+/// missing, comes from another node, or is older than the last process, none of this node's
+/// replicas is used as a source: another member takes over, and the application is told to copy
+/// every partition again ([`ChangeStage::Syncing`](crate::event::ChangeStage::Syncing) without
+/// [`behind_since`](crate::event::PartitionChanged::behind_since)). If no other in-sync replica
+/// exists, the event [`PartitionLost`](crate::event::PartitionLost) follows.
 ///
-/// Keep the label where the data is, so that they are lost, copied and restored together: a row of the
-/// same database, a file in the same directory. For storage in memory, use [`Volatile`].
+/// Keep the label where the data is, so that they are lost, copied and restored together: a row of
+/// the same database, a file in the same directory. For storage in memory, use [`Volatile`].
 ///
-/// The label does not detect a backup of the store that was taken while the last process ran. To be safe from that too,
-/// an application that becomes primary after a restart compares the data of all replicas before any of them deletes
-/// records.
+/// The label does not detect a backup of the store that was taken while the last process ran. To be
+/// safe from that too, an application that becomes primary after a restart compares the data of all
+/// replicas before any of them deletes records.
 ///
 /// # Examples
 /// An application that keeps its records in the files of one directory:

@@ -1,7 +1,7 @@
-//! Greets the addresses of missing members often.
+//! Sends frequent greetings to the addresses of missing members.
 //!
-//! A node that has lost its disk may have no seed but itself. It waits for `LISTEN` before it bootstraps a cluster, and this
-//! greeting is how it finds its own one instead.
+//! A node that has lost its disk may have no seed but itself. It waits for the time `LISTEN` before
+//! it bootstraps a new cluster, and these greetings let it find its old cluster instead.
 
 use std::sync::Arc;
 
@@ -13,16 +13,19 @@ use futures_util::stream::FuturesUnordered;
 use crate::discovery::Discovery;
 use crate::member::codec::encode;
 
-/// So many live members greet those that are down. One could be behind a broken link.
+/// The number of live members that greet the members that are down. A single greeter could be
+/// behind a broken link.
 const GREETERS: usize = 2;
 
-/// The most addresses in one round. The oldest members come first, because a node without seeds is usually the first one.
+/// The maximum number of addresses in one round. The oldest members come first, because a node
+/// without seeds is usually the first node of its cluster.
 const GREETED_MAX: usize = 8;
 
 impl Discovery {
-    /// Never returns.
+    /// Greets the missing members in rounds. Never returns.
     pub(super) async fn greet_missing(&self) {
-        // A round does not wait for the one before it, whose request may have been lost while the machine was off.
+        // A round does not wait for the previous round, whose request may have been lost while the
+        // machine was off.
         let mut greetings = FuturesUnordered::new();
         loop {
             let pause = tokio::time::sleep(GREET_MISSING_EVERY);
@@ -45,7 +48,8 @@ impl Discovery {
         }
     }
 
-    /// A process may have been replaced before its node is marked down. Requests to that node then fail.
+    /// Returns the addresses to greet. These include the nodes to which requests have failed,
+    /// because a process may have been replaced before its node is marked down.
     fn missing_addresses(&self) -> Vec<Arc<str>> {
         let failed = self.transport.take_failed();
         let view = self.raft.view();

@@ -1,8 +1,9 @@
-//! [`Discovery`]: greets the seeds, the members saved in the data directory, and the nodes that those name.
+//! [`Discovery`]: greets the seeds, the members saved in the data directory, and the nodes that
+//! those name.
 //!
-//! `clusterkit_core::member::joining` evaluates the responses; `lifecycle/start/` acts on its decisions. A running
-//! node repeats the search while it knows no leader, so that members find each other even if all their addresses have
-//! changed.
+//! `clusterkit_core::member::joining` evaluates the responses; `lifecycle/start/` acts on its
+//! decisions. A running node repeats the search while it knows no leader, so that members find each
+//! other even if all their addresses have changed.
 
 mod missing;
 mod rejoin;
@@ -41,7 +42,8 @@ use crate::telemetry::notices::Notices;
 /// The minimum interval between two updates of the list of members.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// How often the name of each member is resolved, if the cluster is small enough for [`NAMES_PER_TICK`].
+/// How often the name of each member is resolved, if the cluster is small enough for
+/// [`NAMES_PER_TICK`].
 const REFRESH_NAMES_EVERY: Duration = Duration::from_secs(30);
 
 /// The interval between two rounds of DNS lookups.
@@ -163,8 +165,8 @@ impl Discovery {
         self.learn(request).await;
     }
 
-    /// Greets all seeds and other known nodes except those in `skip`, each with the timeout `limit`. Returns the
-    /// addresses that failed, with the reason.
+    /// Greets all seeds and other known nodes except those in `skip`, each with the timeout
+    /// `limit`. Returns the addresses that failed, with the reason.
     pub(crate) async fn greet_all(
         &self,
         limit: Duration,
@@ -176,7 +178,8 @@ impl Discovery {
         targets.retain(|address| !skip.contains(address));
         let asked = targets.into_iter().map(|address| async move {
             let request = encode(RpcKind::Identify, &self.greeting(Some(&address), None));
-            // The process on the original of a copied directory gets a longer timeout: the two must never both run.
+            // If this directory is a copy, the process on the original gets a longer timeout,
+            // because the two processes must never both run.
             let is_original = self.search().is_original(&address);
             let limit = if is_original { IDENTIFY_LIMIT } else { limit };
             let peer = PeerAddress::seed(&*address);
@@ -305,14 +308,16 @@ impl Discovery {
             tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
             let changed = self.raft.control().changed(view.version);
             let left = greets_at.saturating_since(self.clock.now());
-            // The state may change all the time.
+            // The greetings are also sent when no time is left, because a state that changes all
+            // the time would keep the timeout from expiring.
             if tokio::time::timeout(left, changed).await.is_err() || left.is_zero() {
                 let mut members: Vec<_> = view.state.nodes().collect();
                 members.order_by_key(|node| node.status.is_live());
                 let address = |node: &Arc<Node>| self.transport.peer(node).address;
                 let known = members.iter().copied().take(KNOWN_MAX).map(address);
                 self.search().look_at(known.collect());
-                // A node without a vote never forgets its leader. Without a lease, its state may be that of an abandoned history.
+                // A node without a vote never forgets its leader. If it has no lease, its state may
+                // come from an abandoned history, so it greets the live members too.
                 let is_current = self.has_lease();
                 let live = members
                     .into_iter()
@@ -325,8 +330,9 @@ impl Discovery {
         }
     }
 
-    /// Resolves the names of all members in turn. So the DNS cache of the network also has the addresses of members to
-    /// which this node first connects during a DNS outage, such as the next leader.
+    /// Resolves the names of all members in turn. So the DNS cache of the network also has the
+    /// addresses of members to which this node first connects during a DNS outage, such as the next
+    /// leader.
     async fn refresh_names(&self) {
         let network = &self.settings.environment.network;
         let mut due: BTreeMap<String, Instant> = BTreeMap::new();

@@ -1,8 +1,10 @@
-//! Rejoining with a stale data directory, for example one that was restored from a backup or a volume snapshot.
+//! Rejoining with a stale data directory, for example one that was restored from a backup or a
+//! volume snapshot.
 //!
-//! The node learns of it from a member that knows a later incarnation, or from Raft (log reversion). If the cluster has
-//! a quorum without it, it joins as a new member. Otherwise it keeps its data and waits: most nodes may have been
-//! restored, and after `clusterkit recover` it returns as the same member. `lifecycle/start/` acts on the decision.
+//! The node learns that its directory is stale from a member that knows a later incarnation, or
+//! from Raft (log reversion). If the cluster has a quorum without the node, the node joins as a new
+//! member. Otherwise it keeps its data and waits: most nodes may have been restored, and after
+//! `clusterkit recover` it returns as the same member. `lifecycle/start/` acts on the decision.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -47,8 +49,8 @@ impl RejoinState {
 }
 
 impl Discovery {
-    /// Checks `greeting` for evidence that the data directory is stale. When nodes start together, it arrives after the
-    /// Raft log was opened.
+    /// Checks `greeting` for evidence that the data directory is stale. When nodes start together,
+    /// such evidence arrives only after the Raft log was opened.
     pub(crate) fn check_greeting(&self, greeting: &Greeting) {
         let is_member = matches!(greeting.standing, SearchState::Member { .. });
         if !is_member || greeting.cluster != self.local.cluster() {
@@ -73,11 +75,13 @@ impl Discovery {
         }
     }
 
-    /// Stops Raft if `known`, a process of this member that the cluster knows, did not run on this data directory.
+    /// Stops Raft if `known`, a process of this member that the cluster knows, did not run on this
+    /// data directory.
     pub(crate) fn check_incarnation(&self, known: Incarnation) {
         let last = self.rejoin_state().last;
         let this = self.local.spec.incarnation;
-        // A later process that follows a member has superseded it, which the driver handles.
+        // If this node is already a member, a later process has simply superseded it, which the
+        // driver handles.
         let is_other = known < this || (known > this && self.local.phase() < Phase::Member);
         if is_other
             && last.is_some_and(|last| known > last)
@@ -90,8 +94,9 @@ impl Discovery {
         }
     }
 
-    /// Makes `response` name the incarnation of `requester` that is in the Raft state. If it named the requesting
-    /// process, which this node has just discovered, that process could not detect that its directory is stale.
+    /// Makes `response` name the incarnation of `requester` that is in the Raft state. If it named
+    /// the requesting process, which this node has just discovered, that process could not detect
+    /// that its directory is stale.
     pub(crate) fn name_logged_process(&self, response: &mut Greeting, requester: &Peer) {
         let Some((control, id)) = self.raft.try_control().zip(requester.raft_id) else {
             return;
@@ -103,8 +108,8 @@ impl Discovery {
         }
     }
 
-    /// Returns whether the member `requester` was admitted in a history that this cluster has abandoned. Raft refuses all
-    /// its requests, so it cannot find that out from the log.
+    /// Returns whether the member `requester` was admitted in a history that this cluster has
+    /// abandoned. Raft refuses all its requests, so it cannot find that out from the log.
     pub(crate) fn disowns(&self, requester: &Greeting) -> bool {
         let Some((control, id)) = self.raft.try_control().zip(requester.from.raft_id) else {
             return false;
@@ -113,16 +118,18 @@ impl Discovery {
         requester.cluster == state.cluster()
             && match state.node_record(id) {
                 None => id.0 < state.generation(),
-                // Both histories have admitted a node at that index. The lease shows which of them has a quorum.
+                // Both histories have admitted a node at that index. The lease shows which of them
+                // has a quorum.
                 Some(record) => record.disk != requester.from.disk && self.has_lease(),
             }
     }
 
-    /// Ends this process if a response has shown that the cluster continues without it. The next start finds out whether the
-    /// node may join as a new one.
+    /// Ends this process if a response has shown that the cluster continues without it. The next
+    /// start finds out whether the node may join as a new member.
     pub(super) fn stop_if_excluded(&self) {
         let excluded_by = self.search().take_exclusion();
-        // An external log tells its members itself. With a lease, this node is on the side that has a quorum.
+        // An external log notifies its members of an exclusion by itself. A node with a lease is on
+        // the side that has a quorum.
         if let Some(peer) = excluded_by
             && self.raft.control().raft().is_some()
             && !self.has_lease()
@@ -145,8 +152,9 @@ impl Discovery {
             .is_some_and(|member| member.lease.is_live(self.clock.now()))
     }
 
-    /// Decides how the member `me` rejoins. Returns `None` unless its data directory is known to be stale, from a mark
-    /// on disk or from `next`, the result of the search. Pauses before it returns [`Rejoin::NoQuorum`].
+    /// Decides how the member `me` rejoins. Returns `None` unless its data directory is known to be
+    /// stale, from a mark on disk or from `next`, the result of the search. Pauses before it
+    /// returns [`Rejoin::NoQuorum`].
     pub(crate) async fn rejoin(
         &self,
         cluster: ClusterId,
@@ -162,7 +170,8 @@ impl Discovery {
             if *next != Next::Outdated {
                 return Ok(None);
             }
-            // The member that knows it may be down at the next start.
+            // Mark the directory now, because the member that knows that it is stale may be down at
+            // the next start.
             mark_reverted(storage, me).map_err(failed)?;
         }
         let members = std::mem::take(&mut self.rejoin_state().members);
@@ -193,7 +202,8 @@ impl Discovery {
         Ok(Some(found))
     }
 
-    /// Reports what this node waits for, and pauses. `running` has the addresses of the running members.
+    /// Reports what this node waits for, and pauses. `running` has the addresses of the running
+    /// members.
     async fn wait_for_quorum(&self, running: &[String]) -> Result<(), StartError> {
         let mut why = String::from(
             "the data directory is stale, and the cluster has no quorum without this node: start \
@@ -233,7 +243,8 @@ impl Discovery {
         Ok(())
     }
 
-    /// Waits until Raft fails. Returns `Ok` if its Raft log has reverted: the node can then start again and rejoin.
+    /// Waits until Raft fails. Returns `Ok` if its Raft log has reverted: the node can then start
+    /// again and rejoin.
     pub(crate) async fn until_reverted(&self) -> Result<(), StartError> {
         let control = self.raft.control();
         let reason = control.failed().await;

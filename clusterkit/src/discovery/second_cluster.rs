@@ -1,7 +1,9 @@
-//! Notices that members of one cluster have started on empty directories, and have bootstrapped a second one.
+//! Detects that members of one cluster have started on empty directories, and have bootstrapped a
+//! second cluster.
 //!
-//! The younger cluster would report acknowledged data as missing, so it serves nothing for as long as it hears of the older
-//! one. Node ids alone prove nothing, because unrelated clusters often use the same ones: the addresses must match too.
+//! The younger cluster would report acknowledged data as missing, so it serves nothing for as long
+//! as it hears of the older cluster. Node ids alone prove nothing, because unrelated clusters often
+//! use the same ids: the addresses must match too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +24,13 @@ use crate::member::codec::decode;
 
 const KIND: RpcKind = RpcKind::Identify;
 
-/// How long another cluster counts after its last greeting. It allows for one that gets lost.
+/// How long another cluster is remembered after its last greeting. This allows for one lost
+/// greeting.
 const REMEMBERED: Duration = GREET_EVERY.saturating_mul(3);
 
 impl Discovery {
-    /// Returns `None` unless this node is a member of a cluster that will not be abandoned.
+    /// Returns the time at which the oldest member joined. Returns `None` unless this node is a
+    /// member of a cluster that will not be abandoned.
     pub(super) fn oldest_join(&self) -> Option<UnixMillis> {
         let view = self.raft.try_control()?.view();
         let oldest = view.state.nodes().map(|node| node.joined_at).min();
@@ -39,7 +43,8 @@ impl Discovery {
             && self.oldest_join().is_some()
     }
 
-    /// Returns the ids of the nodes that are members both of this cluster and of the one that `greeting` comes from.
+    /// Returns the ids of the nodes that are members both of this cluster and of the cluster that
+    /// `greeting` comes from.
     fn shared_members<'a>(&self, greeting: &'a Greeting) -> Vec<&'a str> {
         // Without a quorum, the applied state may lack members that the last process has known.
         let own = [
@@ -60,7 +65,8 @@ impl Discovery {
         )
     }
 
-    /// Returns whether the node at `address` is in another cluster with members of this one.
+    /// Returns whether the node at `address` is in another cluster that shares members with this
+    /// cluster.
     pub(crate) async fn has_second_cluster_at(&self, address: &str) -> bool {
         self.oldest_join().is_some()
             && self.identify(address).await.is_ok_and(|greeting| {
@@ -68,8 +74,8 @@ impl Discovery {
             })
     }
 
-    /// Returns whether `greeting` comes from another cluster with members of this one, and shows
-    /// that in the status.
+    /// Returns whether `greeting` comes from another cluster that shares members with this cluster.
+    /// If so, shows that in the status.
     pub(crate) fn check_second_cluster(&self, greeting: &Greeting) -> bool {
         if !self.is_of_other_cluster(greeting) {
             return false;
@@ -122,8 +128,8 @@ impl Discovery {
         }
     }
 
-    /// Repeats a `request` that was refused for `reason`, with the join token in place of the certificate. Two secured
-    /// clusters of one deployment have different CAs, but the same token.
+    /// Repeats a `request` that was refused for `reason`, with the join token in place of the
+    /// certificate. Two secured clusters of one deployment have different CAs, but the same token.
     pub(super) async fn greet_with_token(&self, peer: &PeerAddress, request: Bytes, reason: &str) {
         let Some(credentials) = self
             .credentials

@@ -1,6 +1,8 @@
-//! Connects the hooks to the control plane: passes every view to the runner, and proposes the results of the hooks.
+//! Connects the hooks to the control plane: passes every view to the runner, and proposes the
+//! results of the hooks.
 //!
-//! `hooks/runner.rs` calls the hooks. This file also persists the cursor: the last event that this node has handled.
+//! `hooks/runner.rs` calls the hooks. This file also persists the cursor: the last event that this
+//! node has handled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +16,13 @@ use tokio_util::sync::CancellationToken;
 use crate::hooks::{HookRunner, Host};
 use crate::node::inner::Inner;
 
-/// How often the cursor is saved. After a crash, the hooks since the last time may run again.
+/// How often the cursor is saved. After a crash, the hooks that ran since the last save may run
+/// again.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The file in the data directory that holds the cursor.
 const CURSOR_FILE: &str = "hooks.cursor";
 
-/// Feeds hooks until the node stops or is no longer a member.
+/// Passes the views to the hook runner until the node stops or is no longer a member.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let (Some(me), Some(cluster)) = (inner.local.raft_id(), inner.local.cluster()) else {
         return;
@@ -49,7 +52,8 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         supervisor: Arc::clone(&inner.supervisor),
     };
     let (runner, mut answers) = HookRunner::start(subscriber, host, me, start, settings);
-    // Concurrent with the feeding: a proposal may wait for a leader, but hooks must not.
+    // This runs concurrently with the loop that passes the views: a proposal may wait for a leader,
+    // but hooks must not.
     let answering = async {
         while let Some(acks) = answers.recv().await {
             propose_results(&inner, me, acks).await;
@@ -59,7 +63,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     tokio::pin!(answering);
     let feeding_ends = CancellationToken::new();
     let mut written = {
-        // Concurrent too, because the disk may be slow.
+        // The cursor is saved concurrently too, because the disk may be slow.
         let saving = cursor_file.follow(&runner, start, &feeding_ends);
         tokio::pin!(saving);
         loop {

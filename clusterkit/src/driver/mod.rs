@@ -1,8 +1,8 @@
 //! The task that drives core's `Member`.
 //!
-//! `Member` is a sans-IO state machine that decides everything: when to send a heartbeat, which node to admit, what to
-//! propose. This task feeds it inputs and executes its outputs. Other threads read the view that it publishes.
-//! The tasks of the other parts run beside it.
+//! `Member` is a sans-IO state machine that decides everything: when to send a heartbeat, which
+//! node to admit, what to propose. This task feeds it inputs and executes its outputs. Other
+//! threads read the view that it publishes. The tasks of the other parts run beside it.
 
 pub(crate) mod hooks;
 mod notices;
@@ -87,7 +87,8 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}
     }
-    // A driver that has ended is not late.
+    // Reset the local health, so that a driver that has ended is not considered to be scheduled
+    // late.
     *inner.member.local_health() = LocalHealth::default();
 }
 
@@ -105,9 +106,11 @@ struct Driver<'a> {
     pending_acks: Vec<oneshot::Sender<()>>,
     wakes_at: Instant,
     heartbeats: LastHeartbeats,
-    /// The highest number of a granted lease request. A leader without a confirmation repeats it.
+    /// The highest number of a granted lease request. A leader whose leadership is not confirmed
+    /// repeats the same number.
     last_grant: Option<u64>,
-    /// Until when an early election may be in preparation.
+    /// The time until which an early election may be in preparation. No other early election starts
+    /// before then.
     suspects_until: Instant,
     /// The last proposal that may change primaries without a handover.
     failover: Option<CorrelationId>,
@@ -156,7 +159,8 @@ impl<'a> Driver<'a> {
                 Ok(()) = health.changed() => report = Some(health.borrow_and_update().report()),
                 () = tokio::time::sleep(left.min(SLEEP_MAX)) => {}
             }
-            // The clock first, then the proof: it must not seem younger than it is.
+            // Read the clock before the proof of leadership, so that the proof never seems more
+            // recent than it is.
             let time = self.inner.time();
             self.member
                 .set_system_wall(self.inner.cluster_clock.system.wall());
@@ -213,7 +217,7 @@ impl<'a> Driver<'a> {
         if let Some(log) = self.inner.raft.control().external()
             && self.renewed_at.is_some_and(|at| now < at + grace)
         {
-            // The election timeout of the engine begins when the grace has passed.
+            // The election timeout of the engine begins only when the grace period has passed.
             log.leader_responded(true);
         }
         if now >= self.warns_from && self.inner.is_starved() {
@@ -226,13 +230,13 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Lets a quorum confirm this leader now, not with the next Raft heartbeat. The fence of a new primary waits for a
-    /// round that began after its promotion was applied.
+    /// Asks a quorum to confirm this leader now, instead of with the next Raft heartbeat. The fence
+    /// of a new primary waits for a confirmation round that began after its promotion was applied.
     fn confirm_leadership(&mut self) {
         let control = self.inner.raft.control().clone();
         if control.raft().is_some() {
             self.work.spawn(async move {
-                // If it fails, the next heartbeat is the round.
+                // If the barrier fails, the next Raft heartbeat serves as the confirmation round.
                 let _ = control.read_barrier().await;
                 None
             });
@@ -488,7 +492,7 @@ fn is_connection_refused(error: &TransportError) -> bool {
     causes.any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Shows the `nodes` that get no lease from this leader, although they run.
+/// Shows a notice about the `nodes` that get no lease from this leader, although they are running.
 fn show_unheard(nodes: &[RaftId], view: &View, inner: &Inner) {
     let notice = if !nodes.is_empty() {
         let text = format!(
@@ -576,7 +580,7 @@ impl Inner {
         self.member.local_health().is_starved(now) || self.run_queue.is_starved(now)
     }
 
-    /// Publishes what other threads may use of the member.
+    /// Publishes the member's view for other threads, and updates the phase of this node.
     fn publish(&self, view: MemberView) {
         let phase = match &view.status {
             Participation::Announcing => Phase::Announcing,
@@ -677,7 +681,8 @@ impl Inner {
             Ok(Err(TransportError::Refused { reason, .. }))
                 if matches!(kind, RpcKind::Join | RpcKind::Probe) =>
             {
-                // That refusal must not end the start: only this node can tell the second cluster of the first.
+                // This refusal must not make the start fail, because only this node can tell the
+                // second cluster about the first.
                 if kind == RpcKind::Join
                     && Box::pin(self.discovery.has_second_cluster_at(&to.address)).await
                 {
@@ -732,9 +737,11 @@ impl Inner {
         }
     }
 
-    /// Transfers Raft leadership to a healthy member while this node cannot write to its disk. Never returns.
+    /// Transfers Raft leadership to a healthy member while this node cannot write to its disk.
+    /// Never returns.
     ///
-    /// The member cannot decide that: it waits for its proposals, which may need this disk.
+    /// Core's `Member` cannot make this decision, because it waits for its proposals, which may
+    /// need this disk.
     async fn abdicate_on_disk_fault(&self) {
         let control = self.raft.control();
         let mut health = self.health.subscribe();

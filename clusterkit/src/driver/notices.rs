@@ -1,4 +1,5 @@
-//! The task that watches the elections and the resources of the process, and releases the notices of this node for the log.
+//! The task that watches the elections and the resources of the process, and releases the notices
+//! of this node to be published in the cluster's log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,25 +18,28 @@ use crate::telemetry::notices::earlier;
 
 const TICK: Duration = Duration::from_millis(500);
 
-/// How often at most the log gets other figures or errors for the same notices. In a larger cluster, it is a second
-/// for each node.
+/// The minimum interval at which the cluster's log gets updated figures or errors for the same
+/// notices. In a larger cluster, the interval is one second for each node.
 const REFRESH: Duration = Duration::from_secs(10);
 
-/// So many new leaders within the window are frequent. A rolling restart of five voters has fewer.
+/// Elections count as frequent when there are this many new leaders within the window. A rolling
+/// restart of five voters causes fewer.
 const ELECTIONS_MAX: usize = 6;
 const ELECTION_WINDOW: Duration = Duration::from_secs(60);
 
-/// That notice ends when a leader has lasted for so long.
+/// The notice about frequent elections ends when a leader has lasted this long.
 const STABLE_AFTER: Duration = Duration::from_secs(12);
 
-/// A single stall is forgotten sooner, and is not worth an entry in the log.
+/// Starvation is shown only after it has lasted this long. A single stall is forgotten sooner, and
+/// is not worth an entry in the cluster's log.
 const STARVED_SHOWN_AFTER: Duration = Duration::from_secs(10);
 
-/// A healthy node logs little, so its next dropped line may be far off.
+/// How long the notice about dropped log lines is shown. A healthy node logs little, so it may be a
+/// long time until it drops the next line.
 const DROPPED_SHOWN_FOR: Duration = Duration::from_mins(5);
 
 impl Inner {
-    /// Returns all that this node has to report.
+    /// Returns all notices that this node has to report.
     pub(crate) fn own_notices(&self, state: &ClusterState) -> Vec<Notice> {
         let now = self.clock.now();
         let mut notices = self.notices.current(now, self.clock.wall());
@@ -59,13 +63,14 @@ impl Inner {
         self.notices.set("cpu", notice);
     }
 
-    /// Never returns.
+    /// Updates the notices of this node at each tick, and releases them to be published when they
+    /// have changed. Never returns.
     pub(super) async fn release_notices(&self) {
         let mut elections = Elections::default();
         let mut refresh_at = Instant::ZERO;
         let mut limits = LimitWatch::default();
         let mut starved_since = None;
-        // Earlier refusals were those of another node in this process.
+        // Discard the earlier refusals, which came from another node in this process.
         limits.newly_reached();
         let mut dropped_lines = DROPPED_LINES.load(Ordering::Relaxed);
         loop {
@@ -139,7 +144,8 @@ struct Elections {
 }
 
 impl Elections {
-    /// Records that `term` has a leader. If that is one too many, returns since when the elections have been frequent.
+    /// Records that `term` has a leader. If the elections are now too frequent, returns the time of
+    /// the first one in the window.
     fn observe(&mut self, term: u64, now: Instant) -> Option<Instant> {
         self.term.replace(term).filter(|known| *known != term)?;
         self.times.retain(|at| now < *at + ELECTION_WINDOW);

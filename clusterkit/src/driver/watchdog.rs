@@ -1,7 +1,8 @@
 //! Detects when the application's async runtime is blocked, or has ended.
 //!
-//! The node has a runtime of its own (`rt/runtime.rs`), so it works while the application is blocked. But
-//! the tasks of the application do not run: its hooks, its requests, its guarded writes.
+//! The node has a runtime of its own (`rt/runtime.rs`), so it works while the application is
+//! blocked. But the tasks of the application do not run: its hooks, its requests, its guarded
+//! writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +17,7 @@ use crate::node::inner::Inner;
 /// How often the node checks the application's runtime.
 const TICK: Duration = Duration::from_millis(250);
 
-/// A block of at least this length is logged.
+/// A warning is logged if the runtime was blocked for at least this long.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the application's runtime has been blocked, in ticks of the node's own runtime. If the

@@ -1,6 +1,6 @@
 //! One call of a hook.
 //!
-//! `dispatch` makes it when `clusterkit_core::hooks` asks for it.
+//! `dispatch` makes the call when `clusterkit_core::hooks` asks for it.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -27,7 +27,8 @@ use super::host::{HookSettings, Host};
 use super::payload::{ClusterEvent, PartitionChange};
 use super::{HookResult, Subscriber};
 
-/// The timeout of a hook about nodes or the cluster: the next one waits for it.
+/// The timeout of a hook about nodes or the cluster. These hooks need one, because each of them
+/// waits for the previous one.
 const NODE_HOOK_LIMIT: Duration = Duration::from_secs(60);
 
 /// The data that the dispatcher and all calls share.
@@ -45,7 +46,7 @@ pub(super) struct Context {
 /// How one call ended.
 pub(super) enum Called {
     Ok,
-    /// The copy is complete, and the primary of this epoch has admitted it.
+    /// The copy is complete, and the primary of this epoch has admitted the new replica.
     Admitted(Epoch),
     /// The application acknowledges later.
     Later(Box<AwaitedCopy>),
@@ -131,7 +132,8 @@ impl HookCall {
         }
     }
 
-    /// If the call requests a copy, lets the application acknowledge it after the hook has returned.
+    /// If the call requests a copy, lets the application acknowledge it after the hook has
+    /// returned.
     fn begin_copy(&mut self, context: &Context) -> Option<AwaitedCopy> {
         let ClusterEvent::PartitionChanged(change) = &mut self.event else {
             return None;

@@ -55,9 +55,9 @@ type Hook<P> = Option<Arc<dyn Fn(P) -> BoxFuture<'static, HookResult> + Send + S
 
 /// The application's callbacks, each optional.
 ///
-/// Every node calls its hooks for every committed event. The hooks of one partition run sequentially
-/// in the order of the Raft log, and so do the hooks about nodes and the cluster. Hooks of
-/// different partitions run concurrently, at most 50 at once unless
+/// Every node calls its hooks for every committed event. The hooks of one partition run
+/// sequentially in the order of the Raft log, and so do the hooks about nodes and the cluster.
+/// Hooks of different partitions run concurrently, at most 50 at once unless
 /// [`Options::hooks_at_once`](crate::Options::hooks_at_once) sets another number. Delivery is at
 /// least once: after a crash, the last calls may be repeated.
 ///

@@ -1,8 +1,8 @@
-//! A copy in progress: with [`Copying`], an application acknowledges after the hook has returned, and reports
-//! its progress.
+//! A copy in progress: with [`Copying`], an application acknowledges after the hook has returned,
+//! and reports its progress.
 //!
-//! `clusterkit_core::hooks` decides when the hook is called, and called again; `clusterkit_core::copying`
-//! evaluates the reports.
+//! `clusterkit_core::hooks` decides when the hook is called, and called again;
+//! `clusterkit_core::copying` evaluates the reports.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::payload::PartitionChange;
 
-/// An error of acknowledging a copy, or of reporting its progress.
+/// An error from acknowledging a copy, or from reporting its progress.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CopyError {
@@ -43,9 +43,9 @@ pub enum CopyError {
         /// The stage of the change.
         stage: StageId,
     },
-    /// The cluster no longer waits for this copy: its move was cancelled, this node was
-    /// marked down, or the hook was called again. The copy is void; a new call says what is
-    /// needed.
+    /// The cluster no longer waits for this copy: its move was cancelled, this node was marked
+    /// down, or the hook was called again. The copy is void. If the cluster needs another copy, it
+    /// calls the hook again.
     #[error("partition {partition}: stage {stage} has ended; {}", asked(*.now))]
     Ended {
         /// The partition.
@@ -78,14 +78,15 @@ fn asked(now: Option<StageId>) -> String {
     }
 }
 
-/// The outcome of a copy: complete, perhaps admitted by the primary of an epoch, or the reason of a failure.
+/// The outcome of a copy. `Ok` means that it is complete, and holds the epoch of the primary that
+/// admitted this node, if one did. `Err` holds the reason for a failure.
 type Said = Result<Option<Epoch>, String>;
 
 /// A copy that the application acknowledges later: see [`PartitionChange::later`].
 ///
-/// If this value is dropped without an acknowledgement, the copy has failed, and the hook is retried
-/// with the same backoff as after an error. So a task that panics or is aborted does not block the
-/// move.
+/// If this value is dropped without an acknowledgement, the copy has failed, and the hook is
+/// retried with the same backoff as after an error. So a task that panics or is aborted does not
+/// block the move.
 #[derive(Debug)]
 #[must_use = "a copy that is dropped has failed"]
 pub struct Copying {
@@ -127,22 +128,25 @@ impl Copying {
     /// [`CopyError::Unknown`] when the node stops while it waits.
     ///
     /// # Cancel safety
-    /// The first poll gives the acknowledgement. Dropping the future afterwards does not withdraw it.
+    /// The acknowledgement is sent when the future is first polled. Dropping the future afterwards
+    /// does not withdraw it.
     pub async fn synced(self) -> Result<(), CopyError> {
         let Self { call, answer } = self;
         call.give(answer, Ok(None))?;
         call.taken().await
     }
 
-    /// Reports that this node has every write of the partition, and that the primary of `epoch` acknowledges no
-    /// write any more without this node. Use this in place of [`Self::synced`] if primaries do not send each write
-    /// to all nodes that copy. If another node has become the primary, the hook is called again.
+    /// Reports that this node has every write of the partition, and that the primary of `epoch` no
+    /// longer acknowledges any write without this node. Use this in place of [`Self::synced`] if
+    /// primaries do not send each write to all nodes that are copying the partition. If another
+    /// node has become the primary, the hook is called again.
     ///
     /// # Errors
-    /// As [`Self::synced`].
+    /// The same as for [`Self::synced`].
     ///
     /// # Cancel safety
-    /// The first poll gives the acknowledgement. Dropping the future afterwards does not withdraw it.
+    /// The acknowledgement is sent when the future is first polled. Dropping the future afterwards
+    /// does not withdraw it.
     pub async fn admitted(self, epoch: Epoch) -> Result<(), CopyError> {
         let Self { call, answer } = self;
         call.give(answer, Ok(Some(epoch)))?;
@@ -169,11 +173,11 @@ impl Copying {
 }
 
 impl PartitionChange {
-    /// Lets the application acknowledge a local [`ChangeStage::Syncing`] after the hook has returned. `Ok`
-    /// from the hook then has no meaning; the copy is synced when [`Copying::synced`] is called.
-    /// Use this for long copies: the hook returns early, and frees its slot among the concurrent
-    /// hooks. Further calls about the partition wait until the application has acknowledged or
-    /// the stage has ended.
+    /// Lets the application acknowledge a local [`ChangeStage::Syncing`] after the hook has
+    /// returned. `Ok` from the hook then has no meaning; the copy is synced when
+    /// [`Copying::synced`] is called. Use this for long copies: the hook returns early, and frees
+    /// its slot among the concurrent hooks. Further calls about the partition wait until the
+    /// application has acknowledged or the stage has ended.
     ///
     /// ```
     /// # async fn pull(_: &clusterkit::hooks::Copying) -> std::io::Result<()> { Ok(()) }
@@ -214,7 +218,8 @@ impl PartitionChange {
         Ok(Copying { call, answer })
     }
 
-    /// Returns whether the application acknowledges later. For simulations, which check the calls of hooks.
+    /// Returns whether the application has chosen to acknowledge after the hook has returned. This
+    /// is meant for simulations, which check the hook calls.
     #[must_use]
     pub fn is_left_for_later(&self) -> bool {
         let call = self.copy.as_ref();
@@ -222,8 +227,8 @@ impl PartitionChange {
     }
 
     /// Reports the progress of the copy that a local [`ChangeStage::Syncing`] asks for: `done` of
-    /// `total`, in any unit, and a `text` of at most 128 bytes. A few heartbeat intervals later, every
-    /// node shows it with its operations.
+    /// `total`, in any unit, and a `text` of at most 128 bytes. A few heartbeat intervals later,
+    /// every node shows the progress in its list of operations.
     ///
     /// A copy that makes progress is not overdue: the copy deadline starts again with each report
     /// in which `done` is higher than ever before in this stage.
@@ -249,7 +254,8 @@ impl PartitionChange {
     }
 }
 
-/// The newest progress report of each copy on this node, until the task that drives the member takes it.
+/// The newest progress report of each copy on this node, until the task that drives the member
+/// takes it.
 #[derive(Debug, Default)]
 pub(crate) struct Copies(Mutex<BTreeMap<(PartitionId, StageId), CopyReport>>);
 
@@ -269,9 +275,10 @@ pub(crate) struct CopyCall {
     me: RaftId,
     partition: PartitionId,
     stage: StageId,
-    /// Cancelled when the cluster does not wait for the answer any more.
+    /// Cancelled when the cluster no longer waits for the acknowledgement.
     over: CancellationToken,
-    /// `None` after the answer was given or taken.
+    /// The sender of the acknowledgement. `None` once the hook has returned, or a `Copying` has
+    /// taken the sender.
     answer: Mutex<Option<oneshot::Sender<Said>>>,
     views: watch::Receiver<Option<Arc<View>>>,
     copies: Arc<Copies>,
@@ -358,8 +365,8 @@ impl CopyCall {
         }
     }
 
-    /// Returns whether the stage ended with this node in sync, or `None` while the cluster waits
-    /// for the answer.
+    /// Returns whether the stage ended with this node in sync, or `None` while the cluster still
+    /// waits for the acknowledgement.
     fn is_taken(&self, state: &ClusterState) -> Option<bool> {
         let open = (self.partition, self.stage);
         if HookAck::Synced.is_awaited(state, self.me, open) {

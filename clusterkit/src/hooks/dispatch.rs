@@ -1,6 +1,7 @@
 //! The task behind `runner`: calls the hooks, and forwards their acknowledgements.
 //!
-//! `clusterkit_core::hooks::HookOrder` decides which hook is called when, and when it is called again.
+//! `clusterkit_core::hooks::HookOrder` decides which hook is called when, and when it is called
+//! again.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -76,7 +77,8 @@ impl Dispatcher {
                 fed = self.views.changed() => if fed.is_err() { return },
                 permit = answers.reserve(), if self.order.has_answers() => {
                     let due = self.order.answers(now);
-                    // Without a receiver, this node stops: no answers are proposed any more.
+                    // If the receiver is gone, this node is stopping, and no more acknowledgements
+                    // are proposed.
                     if let Ok(permit) = permit {
                         permit.send(due);
                     }
@@ -87,7 +89,8 @@ impl Dispatcher {
         self.finish().await;
     }
 
-    /// Waits for running hooks until the grace period is over, then aborts the others.
+    /// Waits for running hooks until the grace period expires, then aborts the hooks that are still
+    /// running.
     async fn finish(mut self) {
         let grace = self.context.settings.grace;
         let drained = timeout(grace, async {
@@ -100,7 +103,8 @@ impl Dispatcher {
             tracing::warn!(running, ?grace, "aborting hooks that did not end in time");
         }
         if self.order.has_answers() {
-            // Best effort: acknowledgements that are lost here are requested again at the next start.
+            // Best effort: acknowledgements that are lost here are requested again at the next
+            // start.
             let due = self.order.answers(self.context.host.clock.now());
             let _ = self.answers.try_send(due);
         }
@@ -153,7 +157,8 @@ impl Dispatcher {
     }
 
     fn spawn(&mut self, id: CallId, call: impl Future<Output = Called> + Send + 'static) {
-        // The call itself catches panics. One that escapes comes from dropping a value of the application.
+        // The call itself catches panics. A panic that still escapes comes from dropping one of the
+        // application's values.
         let call = AssertUnwindSafe(call).catch_unwind();
         let program = &self.context.host.program;
         self.tasks.spawn_on(program, async move {
@@ -222,7 +227,8 @@ impl Dispatcher {
     }
 }
 
-/// Logs that events or their nodes are unknown here.
+/// Logs a warning if hooks could not be called, because their events were dropped or the record of
+/// a node was deleted.
 fn log(note: &HookNote) {
     match note {
         HookNote::Event(_) => {}

@@ -19,8 +19,8 @@ use crate::telemetry::notices::Notices;
 pub(crate) struct HookSettings {
     /// How many hooks run at once. Default 50.
     pub(crate) at_once: usize,
-    /// How many events wait for their hooks; further ones stay in the replicated state. Default
-    /// 1,024.
+    /// The maximum number of events that are queued for their hooks. Further events stay in the
+    /// replicated state. Default 1,024.
     pub(crate) queue: usize,
     /// How long running hooks may continue after the shutdown has begun. Default 5 s.
     pub(crate) grace: Duration,
@@ -52,8 +52,8 @@ pub struct HookStats {
     pub panicked: u64,
     /// Stages that ended before their hook did.
     pub superseded: u64,
-    /// Events in the ranges that `Subscriber::on_events_missed` reports. For those about nodes and
-    /// the cluster, no hook was called.
+    /// Events in the ranges that `Subscriber::on_events_missed` reports. No hook was called for the
+    /// events in these ranges that concern nodes or the cluster.
     pub missed: u64,
     /// Partitions whose hooks were called with the current state, because their events were
     /// dropped.
@@ -88,7 +88,7 @@ impl HookCounters {
         }
     }
 
-    /// Publishes the figures of the order in which hooks are called.
+    /// Copies the counts that `HookOrder` keeps into these counters.
     pub(super) fn publish(&self, figures: DispatchCounts) {
         let write = |counter: &AtomicU64, value| counter.store(value, Ordering::Relaxed);
         write(&self.queued, figures.queued);

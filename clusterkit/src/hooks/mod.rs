@@ -4,8 +4,8 @@
 //! [`Hooks`] collects closures. [`Subscriber`] is the trait behind them, which an application can
 //! implement instead. [`EventStream`] yields the same events without acknowledgements.
 
-// `clusterkit_core::hooks` decides which hook is called when. `dispatch` makes the calls (`call`), and
-// `driver/hooks.rs` proposes their acknowledgements to the Raft log.
+// `clusterkit_core::hooks` decides which hook is called when. `dispatch` makes the calls (`call`),
+// and `driver/hooks.rs` proposes their acknowledgements to the Raft log.
 
 mod call;
 mod closures;

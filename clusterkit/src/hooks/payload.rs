@@ -19,15 +19,17 @@ pub type HealthChange = ClusterHealth<Arc<Node>>;
 /// [`PartitionChanged`]. There is one change for each node concerned.
 ///
 /// `stage_id` is 0 for a `Switched` whose event was dropped before the hook could be called. The
-/// payload then contains the current role of `target`; `reason`, `old_primary` and `at` are unknown.
-/// A call that requests a copy has the members, the primary and the epoch of the moment at which it is made.
+/// payload then contains the current role of `target`; `reason`, `old_primary` and `at` are
+/// unknown. A call that requests a copy carries the members, the primary and the epoch that are
+/// current when the call is made.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PartitionChange {
     /// When the change was decided.
     pub at: UnixMillis,
-    /// Whether `target` is this node. Only then is the result an acknowledgement: `Ok` to `Syncing` says that this
-    /// node has the data, `Ok` to `Cleanup` or `Reverted` that it has deleted the data.
+    /// Whether `target` is this node. Only then is the hook's result an acknowledgement: `Ok` for
+    /// `Syncing` means that this node has the data, and `Ok` for `Cleanup` or `Reverted` means that
+    /// it has deleted the data.
     pub local: bool,
     change: PartitionChanged<Arc<Node>>,
     /// The call that the application can acknowledge later, if the change requests a copy.

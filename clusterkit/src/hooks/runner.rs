@@ -1,6 +1,6 @@
 //! The handle of the task that runs hooks, which `driver/hooks.rs` holds.
 //!
-//! The task itself is in `dispatch`, one call of a hook in `call`.
+//! The task itself is in `dispatch`, and the code for a single hook call is in `call`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,8 @@ use super::call::Context;
 use super::dispatch::Dispatcher;
 use super::host::{HookSettings, Host};
 
-/// How many batches of acknowledgements may wait to be proposed. More would only be merged later.
+/// How many batches of acknowledgements may wait to be proposed. A longer queue would not help,
+/// because the batches would only be merged later.
 const ACK_BATCHES: usize = 2;
 
 /// Runs the hooks of this node. Dropping it aborts them.
@@ -32,7 +33,8 @@ pub(crate) struct HookRunner {
 }
 
 impl HookRunner {
-    /// Starts calling the hooks of `subscriber` for the events after `cursor`, on behalf of the member `me`.
+    /// Starts calling the hooks of `subscriber` for the events after `cursor`, on behalf of the
+    /// member `me`.
     pub(crate) fn start(
         subscriber: Arc<dyn Subscriber>,
         host: Host,
@@ -77,15 +79,15 @@ impl HookRunner {
         EventSeq(self.cursor.load(Ordering::Acquire))
     }
 
-    /// Starts no more hooks, gives running ones their grace period, then aborts the others and
-    /// joins them. Returns the last cursor.
+    /// Starts no more hooks, gives running hooks their grace period, then aborts and joins those
+    /// that are still running. Returns the last cursor.
     ///
     /// # Cancel safety
     /// Dropping the future aborts the hooks that still run.
     pub(crate) async fn shutdown(self) -> EventSeq {
         self.stop.cancel();
-        // The task observes the grace period itself. One more second lets it join the hooks that it
-        // aborts.
+        // The task enforces the grace period itself. The extra second lets it join the hooks that
+        // it aborts.
         let limit = self.grace.saturating_add(Duration::from_secs(1));
         let Self { task, cursor, .. } = self;
         if task.join_within(limit).await == Ended::Aborted {

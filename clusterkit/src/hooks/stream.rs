@@ -18,7 +18,7 @@ use super::payload::{ClusterEvent, PartitionChange};
 ///
 /// If a reader falls behind by more events than the cluster keeps, it receives
 /// [`ClusterEvent::Missed`] and continues with the oldest event that is left. The topology includes
-/// the missed changes. Only hooks are called at least once for everything.
+/// the missed changes. Only hooks have at-least-once delivery.
 #[derive(Debug)]
 pub struct EventStream {
     control: Arc<dyn ControlPlane>,
@@ -50,8 +50,8 @@ impl EventStream {
     }
 
     /// Returns the number of the last event that [`Self::next`] has returned or skipped. All
-    /// partition changes of one log entry are one event, which counts when all of them were
-    /// returned.
+    /// partition changes of one log entry form one event, and the cursor moves past that event once
+    /// all of them were returned.
     #[must_use]
     pub const fn cursor(&self) -> EventSeq {
         self.cursor

@@ -1,6 +1,7 @@
 //! The trait behind hooks, which an application can implement instead of passing closures.
 //!
-//! `clusterkit_core::hooks` decides when and how often the methods are called; the payloads are in `payload`.
+//! `clusterkit_core::hooks` decides when and how often the methods are called; the payloads are in
+//! `payload`.
 
 use async_trait::async_trait;
 use clusterkit_core::event::{
@@ -14,10 +15,10 @@ use super::payload::{HealthChange, PartitionChange};
 /// Receives committed events. By default, every method does nothing.
 ///
 /// # Ordering
-/// Calls about one partition never overlap, and follow the order of the Raft log. The same holds for the
-/// calls about nodes and the cluster. A call of [`Self::on_node_rejoin`] ends before any later call
-/// about a partition of that node begins. On the returning node itself, it ends before any later
-/// call about any partition begins.
+/// Calls about one partition never overlap, and follow the order of the Raft log. The same holds
+/// for the calls about nodes and the cluster. A call of [`Self::on_node_rejoin`] ends before any
+/// later call about a partition of that node begins. On the returning node itself, it ends before
+/// any later call about any partition begins.
 ///
 /// # Errors
 /// An error or a panic is logged and counted. Only [`Self::on_partition_change`] is retried.
@@ -31,14 +32,15 @@ pub trait Subscriber: Send + Sync + 'static {
         true
     }
 
-    /// Returns whether [`Self::on_partition_change`] needs more than the changes that this node has to acknowledge.
+    /// Returns whether [`Self::on_partition_change`] needs more than the changes that this node has
+    /// to acknowledge.
     #[doc(hidden)] // for clusterkit-replica
     fn observes_partitions(&self) -> bool {
         true
     }
 
-    /// Returns whether the data is copied and deleted as [`Self::on_partition_change`] is told, and not by a protocol with
-    /// rules of its own.
+    /// Returns whether the application copies and deletes data as the calls of
+    /// [`Self::on_partition_change`] direct, rather than by a protocol with rules of its own.
     #[doc(hidden)] // for clusterkit-replica and the agent
     fn moves_data(&self) -> bool {
         self.handles(HookKind::PartitionChange)
@@ -46,23 +48,26 @@ pub trait Subscriber: Send + Sync + 'static {
 
     /// A partition entered another stage or changed its primary.
     ///
-    /// The result is an acknowledgement when [`PartitionChange::local`] is set and the stage requires one:
+    /// The result is an acknowledgement when [`PartitionChange::local`] is set and the stage
+    /// requires one:
     ///
-    /// - `Ok` to [`ChangeStage::Syncing`]: this node has every write of the partition. For a long copy, the
-    ///   application can acknowledge later ([`PartitionChange::later`]).
-    /// - `Ok` to [`ChangeStage::Releasing`]: the work of this node as primary has ended. The node calls the method
-    ///   after all work under [`ClusterKit::guard`](crate::ClusterKit::guard) and
-    ///   [`run_while_owned`](crate::ClusterKit::run_while_owned), so an application without other work just returns.
-    /// - `Ok` to [`ChangeStage::Cleanup`] and [`ChangeStage::Reverted`]: this node has deleted its replica.
+    /// - `Ok` to [`ChangeStage::Syncing`]: this node has every write of the partition. For a long
+    ///   copy, the application can acknowledge later ([`PartitionChange::later`]).
+    /// - `Ok` to [`ChangeStage::Releasing`]: the work of this node as primary has ended. The node
+    ///   calls the method after all work under [`ClusterKit::guard`](crate::ClusterKit::guard) and
+    ///   [`run_while_owned`](crate::ClusterKit::run_while_owned), so an application without other
+    ///   work just returns.
+    /// - `Ok` to [`ChangeStage::Cleanup`] and [`ChangeStage::Reverted`]: this node has deleted its
+    ///   replica.
     ///
-    /// After an error or a panic, the node retries while the stage is open, with a backoff from 100 ms to 5 s,
-    /// plus jitter.
+    /// After an error or a panic, the node retries while the stage is open, with a backoff from 100
+    /// ms to 5 s, plus jitter.
     ///
     /// # Cancel safety
-    /// The future of a local `Syncing` or `Releasing` is dropped when its stage ends first: the change
-    /// was cancelled or timed out, or this node was marked down. The application may keep or delete the
-    /// data that it has copied; a later stage begins with a new call. Other futures are dropped only at
-    /// shutdown.
+    /// The future of a local `Syncing` or `Releasing` is dropped when its stage ends first: the
+    /// change was cancelled or timed out, or this node was marked down. The application may keep or
+    /// delete the data that it has copied; a later stage begins with a new call. Other futures are
+    /// dropped only at shutdown.
     ///
     /// [`ChangeStage::Syncing`]: clusterkit_core::event::ChangeStage::Syncing
     /// [`ChangeStage::Releasing`]: clusterkit_core::event::ChangeStage::Releasing
@@ -110,8 +115,8 @@ pub trait Subscriber: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The last in-sync replica of a partition is permanently lost, and acknowledged writes may be lost with it.
-    /// The partition continues with the stale replica on
+    /// The last in-sync replica of a partition is permanently lost, and acknowledged writes may be
+    /// lost with it. The partition continues with the stale replica on
     /// [`recovered_from`](PartitionLost::recovered_from), or starts empty.
     async fn on_partition_lost(&self, lost: Event<PartitionLost>) -> HookResult {
         let _ = lost;

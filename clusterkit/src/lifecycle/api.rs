@@ -20,32 +20,34 @@ use crate::security::{external_cert, renewal};
 use crate::service::status::log_findings;
 
 impl ClusterKit {
-    /// Starts a node: bootstraps a cluster, joins one, or resumes as the member that its data directory belongs to.
+    /// Starts a node: bootstraps a cluster, joins one, or resumes as the member that its data
+    /// directory belongs to.
     ///
-    /// A node that bootstraps a cluster, or is its only member, is ready when this function returns:
-    /// [`locate`](Self::locate) finds every key, and [`guard`](Self::guard) runs writes. With
-    /// [`expect`](Options::expect), the function returns before the other nodes have arrived. For a node that joins, it
-    /// returns when the node is a member. For a node that resumes, it also returns when no leader is reachable, so that
-    /// the node can route by the last topology that it knows. In all cases, [`wait_ready`](Self::wait_ready) waits
-    /// until the node is ready.
+    /// A node that bootstraps a cluster, or is its only member, is ready when this function
+    /// returns: [`locate`](Self::locate) finds every key, and [`guard`](Self::guard) runs writes.
+    /// With [`expect`](Options::expect), the function returns before the other nodes have arrived.
+    /// For a node that joins, it returns when the node is a member. For a node that resumes, it
+    /// also returns when no leader is reachable, so that the node can route by the last topology
+    /// that it knows. In all cases, [`wait_ready`](Self::wait_ready) waits until the node is ready.
     ///
     /// The node runs on threads of its own. Hooks run on the async runtime that calls this
     /// function; the node stops when that runtime ends. See "Threads and runtimes" in the manual.
     ///
     /// # Errors
     /// [`StartError`]; the node then holds neither port nor files. It is also not a member, except
-    /// after [`JoinError::Timeout`](crate::error::JoinError::Timeout), where a response may have been lost.
-    /// The next start on the same directory then takes over the membership.
+    /// after [`JoinError::Timeout`](crate::error::JoinError::Timeout), where a response may have
+    /// been lost. The next start on the same directory then takes over the membership.
     ///
     /// # Cancel safety
-    /// Dropping the future may leave a member in the cluster that never sends heartbeats. The next start on the same
-    /// directory takes over its membership.
+    /// Dropping the future may leave a member in the cluster that never sends heartbeats. The next
+    /// start on the same directory takes over its membership.
     pub async fn start(options: Options) -> Result<Self, StartError> {
         Self::start_boxed(options).await
     }
 
-    /// The body of an `async fn` is compiled in each crate that awaits it, and this one leads to the whole node. Behind
-    /// a box it is compiled once, here.
+    /// The body of an `async fn` is compiled in each crate that awaits it, and the body of
+    /// `start_node` pulls in the whole node. Boxing the future means that it is compiled only once,
+    /// in this crate.
     #[inline(never)]
     fn start_boxed(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
         Self::start_node(options).boxed()
@@ -61,7 +63,8 @@ impl ClusterKit {
         let starting = Box::pin(start::start(settings, runtimes.clone()));
         let (inner, server, driver) = runtimes.run(starting).await?;
         if let Some(credentials) = &inner.security.credentials {
-            // Each process has its own operator token. A tool may read it as soon as the node has started.
+            // Each process has its own operator token. A tool may read it as soon as the node has
+            // started.
             renewal::write_files(credentials);
         }
         let life = Arc::new_cyclic(|life| {
@@ -126,27 +129,30 @@ impl ClusterKit {
         self.inner.runtimes.run(leaving).await
     }
 
-    /// Shuts the node down gracefully. The cluster expects it back: restarted on its data directory, it is the same
-    /// member as before. To remove it permanently, call [`leave`](Self::leave) first. An
-    /// [ephemeral](Options::ephemeral) node does that by itself, before the limit below begins.
+    /// Shuts the node down gracefully. The cluster expects it back: restarted on its data
+    /// directory, it is the same member as before. To remove it permanently, call
+    /// [`leave`](Self::leave) first. An [ephemeral](Options::ephemeral) node leaves by itself,
+    /// before the time limit that is described below starts to run.
     ///
     /// The node hands over its primaries and the Raft leadership, and lets writes under
     /// [`guard`](Self::guard), hooks and requests to this node finish. Then it issues no more
     /// ownership tokens and says goodbye, so that the other nodes need not detect that it is down.
     /// No data is copied elsewhere before [`repair_delay`](Options::repair_delay).
     ///
-    /// The shutdown takes at most [`STOP_LIMIT`](crate::options::STOP_LIMIT), or [`Options::stop_limit`] if it
-    /// is set. It takes much less when all nodes stop, because no node then waits for a successor.
-    /// The application's own server can be stopped before or after.
+    /// The shutdown takes at most [`STOP_LIMIT`](crate::options::STOP_LIMIT), or
+    /// [`Options::stop_limit`] if it is set. It takes much less when all nodes stop, because no
+    /// node then waits for a successor. The application's own server can be stopped before or
+    /// after.
     ///
     /// # Cancel safety
-    /// Dropping the future does not cancel the shutdown. Calling it again waits for the same one.
+    /// Dropping the future does not cancel the shutdown. A second call waits for the same shutdown.
     pub async fn shutdown(&self) {
         self.life.begin_stop().await;
     }
 }
 
-/// Gives up the leadership and calls `stop` when a task has died or hangs, or when the server has `closed`.
+/// Gives up the leadership and calls `stop` when a task has died or hangs, or when the server has
+/// `closed`.
 async fn stop_after_failure(
     inner: Arc<Inner>,
     closed: impl Future<Output = ()>,
@@ -161,7 +167,8 @@ async fn stop_after_failure(
     tracing::error!(reason, "a task has failed: stopping this node");
     // The first error wins.
     let _ = inner.local.fatal.set(reason);
-    // A shutdown leaves this to the driver, which may be the task that has failed.
+    // A normal shutdown leaves the leadership transfer to the driver, but the driver may be the
+    // task that has failed.
     if inner.view().leadership.is_leader {
         let transfer = inner.raft.control().transfer_leadership();
         let _ = tokio::time::timeout(inner.settings.timing.election.1, transfer).await;
@@ -170,7 +177,7 @@ async fn stop_after_failure(
 }
 
 impl NodeHandle {
-    /// Returns `task`, whose panic stops the node with an error.
+    /// Wraps `task` so that a panic in it stops the node with an error.
     pub fn supervise(
         &self,
         name: &'static str,

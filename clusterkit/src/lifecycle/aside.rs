@@ -11,16 +11,19 @@ use clusterkit_raft::{forget_previous_state, forked_state};
 use crate::node::handle::NodeHandle;
 use crate::node::inner::Inner;
 
-/// How many such files a data directory may have.
+/// The maximum number of `aside-*.custom-data` files in a data directory.
 const FILES_MAX: u32 = 3;
 
-/// This file exists until the cluster has committed the alarm, so that a crash does not lose it.
+/// This file exists until the cluster has committed the alarm about the data that was set aside, so
+/// that a crash does not lose the alarm.
 const UNREPORTED_FILE: &str = "clusterkit.unreported";
 
-/// How long a start waits for that commit. Without it, the next start raises the alarm again.
+/// How long a start waits for the alarm to be committed. If the wait times out, the next start
+/// raises the alarm again.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Does nothing unless the node comes from a history that the cluster has lost.
+/// Saves the custom data of the node's previous state to a file. Does nothing unless the node comes
+/// from a history that the cluster has lost.
 pub(super) fn set_aside(inner: &Inner) -> Result<(), StorageError> {
     let storage = &*inner.local.storage;
     let directory = &*inner.settings.directory;

@@ -1,4 +1,5 @@
-//! [`Closing`]: the timeouts of the last steps of a graceful shutdown, which `shutdown.rs` takes.
+//! [`Closing`]: the timeouts for the last steps of a graceful shutdown. `shutdown.rs` runs those
+//! steps.
 
 use std::time::Duration;
 
@@ -6,8 +7,9 @@ use clusterkit_core::time::Instant;
 
 use crate::config::profile::CLOSING;
 
-/// Divides the end of `stop_limit` among the last steps. Each step leaves the later ones their shares, and gets its own
-/// even if an earlier one has overrun.
+/// Divides the last part of `stop_limit` among the final steps of a shutdown. Each step leaves
+/// enough time for the shares of the later steps, and gets its own share even if an earlier step
+/// has overrun.
 pub(super) struct Closing {
     deadline: Instant,
     hooks: Duration,

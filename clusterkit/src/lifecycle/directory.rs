@@ -1,5 +1,6 @@
-//! Guards the data directory: refuses one that belongs to another node or was found to be a copy, and notices when that of
-//! a running node is deleted, replaced or made unwritable. Open files keep working then, until the process ends.
+//! Guards the data directory. It refuses a directory that belongs to another node or was found to
+//! be a copy, and notices when the directory of a running node is deleted, replaced or made
+//! unwritable. In those cases, open files keep working until the process ends.
 
 use std::io;
 use std::sync::Arc;
@@ -18,10 +19,12 @@ use crate::config::options::Settings;
 use crate::error::StartError;
 use crate::node::inner::Inner;
 
-/// Marks a directory that was refused as a copy. An operator adopts the directory by deleting it.
+/// Marks a directory that was refused as a copy. An operator adopts the directory by deleting this
+/// file.
 const COPY_FILE: &str = "clusterkit.copy";
 
-/// Has the id of the node. It is only a hint, which spares most starts a look into the database.
+/// Contains the id of the node. It is only a hint, so that most starts need not open the database
+/// for this check.
 const NODE_FILE: &str = "clusterkit.node";
 
 /// Exists for a moment, to find out whether files can be created.
@@ -74,11 +77,13 @@ impl Settings {
     }
 }
 
-/// Keeps the directory refused if `error` says that another process has its membership. Otherwise a supervisor would let it
-/// take that over at the next restart of the original.
+/// Marks the directory as a copy, so that it stays refused, if `error` says that another process
+/// holds its membership. Otherwise a supervisor would keep restarting the copy, which would take
+/// over the membership at the next restart of the original.
 ///
-/// An original is refused too while its copy runs, and must return by itself. It is recognised by its lock, or because its
-/// address is the one that it has recorded (`has_moved` is false).
+/// The original directory is refused too while its copy runs, but it must be able to return without
+/// an operator, so it is not marked. It is recognised by its lock, or because the node's address is
+/// still the recorded one (`has_moved` is false).
 pub(super) fn remember_refusal(inner: &Inner, error: &StartError, has_moved: bool) {
     planted!(RefusalIsForgotten => return);
     if let StartError::Copy { node, address, .. } = error
@@ -175,7 +180,8 @@ impl Defect {
     }
 }
 
-/// Looks for `files`, each with whether it has ever been there. From then on, it must stay.
+/// Checks that `files` exist. Each name comes with a flag that says whether the file has ever been
+/// seen. Once a file was seen, its absence is a defect.
 fn find_missing(directory: &dyn Directory, files: &[(String, AtomicBool)]) -> Option<Defect> {
     files
         .iter()
@@ -191,7 +197,8 @@ fn find_missing(directory: &dyn Directory, files: &[(String, AtomicBool)]) -> Op
 
 fn probe(directory: &dyn Directory) -> Option<Defect> {
     let is_replaced = || {
-        // This process holds the lock, so it gets it again only if the name belongs to another file now.
+        // This process already holds the lock, so locking succeeds again only if the name now
+        // refers to another file.
         let is_replaced = directory.lock(ProcessRecord::LOCK_FILE)?.is_some();
         drop(directory.create(PROBE_FILE)?);
         directory.remove(PROBE_FILE).map(|_| is_replaced)
@@ -199,7 +206,8 @@ fn probe(directory: &dyn Directory) -> Option<Defect> {
     is_replaced().map_or_else(classify, |is_replaced| is_replaced.then_some(Defect::Lost))
 }
 
-/// Other errors, such as a full disk or a lack of file descriptors, have findings of their own.
+/// Returns the defect of the directory that `error` indicates, if any. Other errors, such as a full
+/// disk or a lack of file descriptors, have findings of their own.
 fn classify(error: io::Error) -> Option<Defect> {
     use io::ErrorKind::{
         NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem, StaleNetworkFileHandle,

@@ -11,23 +11,24 @@ use crate::error::StartError;
 use crate::member::local::LocalNode;
 use crate::security::credentials::Credentials;
 
-/// The storage key of the name of the control plane. Without it, that is Raft.
+/// The storage key for the name of the control plane. If the key is absent, the control plane is
+/// Raft.
 const ENGINE_KEY: &str = "engine";
 
 /// The part of its identity that a directory forgets, besides its membership.
 pub(super) enum Forget {
-    /// Nothing more: the node joins the same cluster again.
+    /// Nothing besides the membership: the node joins the same cluster again.
     Member,
-    /// The cluster that this node bootstrapped and then abandoned. The addresses belong to the cluster that it joins
-    /// instead.
+    /// The cluster that this node bootstrapped and then abandoned. The addresses belong to the
+    /// cluster that it joins instead.
     Cluster(Vec<Arc<str>>),
-    /// Its disk id, which this new one replaces. The directory is stale: its Raft log lacks entries that the member has
-    /// acknowledged.
+    /// The disk id, which is replaced by the given new id. The directory is stale: its Raft log
+    /// lacks entries that the member has acknowledged.
     Disk(DiskId),
 }
 
-/// Checks that the cluster of the data directory runs on the control plane `name`. A directory without a cluster takes
-/// that name.
+/// Checks that the cluster of the data directory runs on the control plane `name`. If the directory
+/// has no cluster yet, records `name` in it.
 pub(super) fn claim_for_control_plane(
     storage: &dyn Storage,
     identity: Option<&Identity>,
@@ -89,8 +90,8 @@ pub(super) fn forget_member(
     let Some(mut identity) = Identity::load(storage)? else {
         return Ok(Vec::new());
     };
-    // The Raft log first: after a crash in between, the identity still names the member, and the next
-    // start forgets it again.
+    // Clear the Raft log first. After a crash between the two steps, the identity still names the
+    // member, so the next start forgets the member again.
     RaftControlPlane::forget_member(storage)?;
     if let Forget::Disk(_) = forget {
         Credentials::renew_key(storage).map_err(|error| StorageError::damaged(storage, error))?;

@@ -1,6 +1,7 @@
 //! The joining node's side of admission: it retries until a member gives a final response.
 //!
-//! `clusterkit_core::member::JoinClient` picks the next address. The leader's side is in `clusterkit_core::member`.
+//! `clusterkit_core::member::JoinClient` picks the next address. The leader's side is in
+//! `clusterkit_core::member`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +29,8 @@ pub(crate) fn wanted(inner: &Inner) -> Wanted {
     }
 }
 
-/// Checks the key hasher of this node against its own state, if that shows the cluster. The leader checks it too, but
-/// a node can restart without a leader, or as the leader.
+/// Checks the key hasher of this node against `state`, if that state already contains the cluster.
+/// The leader checks the hasher too, but a node can restart without a leader, or as the leader.
 pub(crate) fn check_key_hasher(inner: &Inner, state: &ClusterState) -> Result<(), StartError> {
     if state.cluster().is_none() {
         return Ok(());
@@ -39,8 +40,8 @@ pub(crate) fn check_key_hasher(inner: &Inner, state: &ClusterState) -> Result<()
     checked.map_err(|error| StartError::Join(refused(Refusal::Mismatch, error.to_string())))
 }
 
-/// Sends join requests to `seeds`, and to the leader that they name, until this node is admitted or permanently
-/// refused, or `limit` expires.
+/// Sends join requests to `seeds`, and to the leader that they name, until this node is admitted or
+/// permanently refused, or `limit` expires.
 pub(crate) async fn request_admission(
     inner: &Inner,
     seeds: Vec<Arc<str>>,

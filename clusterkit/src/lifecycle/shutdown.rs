@@ -1,9 +1,9 @@
-//! Graceful shutdown, after which the cluster expects the node back, and [`ClusterKit::leave`], after which it does
-//! not. An ephemeral node leaves in its shutdown.
+//! Graceful shutdown, after which the cluster expects the node back, and [`ClusterKit::leave`],
+//! after which it does not. An ephemeral node leaves in its shutdown.
 //!
-//! `clusterkit_core::member::departure` decides which commands announce a shutdown, and in which order. This file
-//! proposes them under one deadline, waits for hooks and requests in progress, and stops waiting when no other member
-//! keeps running.
+//! `clusterkit_core::member::departure` decides which commands announce a shutdown, and in which
+//! order. This file proposes them under one deadline, waits for hooks and requests in progress, and
+//! stops waiting when no other member keeps running.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,10 +58,11 @@ const POLLED_MAX: usize = 16;
     reason = "an application chooses its exit by it"
 )]
 pub enum StopCause {
-    /// The process received SIGTERM or Ctrl-C. The node has stopped and is expected back, unless it is ephemeral.
+    /// The process received SIGTERM or Ctrl-C. The node has stopped and is expected back, unless it
+    /// is ephemeral.
     Signal,
-    /// The process received a second signal before the node had stopped. The application should exit at
-    /// once.
+    /// The process received a second signal before the node had stopped. The application should
+    /// exit at once.
     SecondSignal,
     /// The node is no longer a member: it left, was removed, or a newer process of the same node
     /// has taken over. It has stopped.
@@ -85,8 +86,9 @@ impl ClusterKit {
     /// ```
     ///
     /// # Errors
-    /// - The node has failed and has stopped, for example because it cannot write its Raft log, or was unreachable until
-    ///   the cluster [forgot](crate::Options::forget_delay) it. The process should exit with an error, so that its supervisor starts it again.
+    /// - The node has failed and has stopped, for example because it cannot write its Raft log, or
+    ///   was unreachable until the cluster [forgot](crate::Options::forget_delay) it. The process
+    ///   should exit with an error, so that its supervisor starts it again.
     /// - The process cannot listen for signals. The node continues to run.
     ///
     /// # Cancel safety
@@ -96,8 +98,9 @@ impl ClusterKit {
         self.run_until_signal_with(async {}).await
     }
 
-    /// Like [`Self::run_until_signal`], but runs `before_shutdown` between the signal and the shutdown, for example to
-    /// [`leave`](Self::leave) the cluster. The node keeps serving meanwhile, and only a second signal ends the wait.
+    /// Like [`Self::run_until_signal`], but runs `before_shutdown` between the signal and the
+    /// shutdown, for example to [`leave`](Self::leave) the cluster. The node keeps serving
+    /// meanwhile, and only a second signal ends the wait.
     ///
     /// # Errors
     /// The same as for [`Self::run_until_signal`].
@@ -109,7 +112,7 @@ impl ClusterKit {
         before_shutdown: impl Future<Output = ()> + Send + 'static,
     ) -> std::io::Result<StopCause> {
         let node = self.clone();
-        // Before anything else: a signal may arrive at once.
+        // Listen for signals before anything else, because a signal may arrive at once.
         let mut signals = {
             let _node = self.inner.runtimes.node.enter();
             self.inner.signals.listen()?
@@ -123,7 +126,8 @@ impl ClusterKit {
                 () = node.left() => StopCause::NotAMember,
             };
             let second_signal = async {
-                // A platform sends its signal just when `clusterkit prestop` has made the node leave.
+                // A platform sends its signal right after `clusterkit prestop` has made the node
+                // leave, so that signal does not count as the second one.
                 if cause == StopCause::NotAMember {
                     signals.next().await;
                 }
@@ -146,7 +150,8 @@ impl ClusterKit {
                 }
             }
         };
-        // On the runtime of the node, this works even while the application blocks its own runtime.
+        // This runs on the node's runtime, so it works even while the application blocks its own
+        // runtime.
         let cause = self.inner.runtimes.run(running).await;
         match self.inner.local.fatal.get() {
             Some(error) => Err(std::io::Error::other(error.clone())),
@@ -154,7 +159,8 @@ impl ClusterKit {
         }
     }
 
-    /// Returns how long a [shutdown](Self::shutdown) may take: see [`Options::stop_limit`](crate::Options::stop_limit).
+    /// Returns how long a [shutdown](Self::shutdown) may take: see
+    /// [`Options::stop_limit`](crate::Options::stop_limit).
     #[must_use]
     pub fn stop_limit(&self) -> Duration {
         self.inner.settings.stop_limit
@@ -200,8 +206,8 @@ impl Inner {
         }
     }
 
-    /// Moves the data of this ephemeral node away and ends its membership, unless the node has failed or the other
-    /// members stop too.
+    /// Moves the data of this ephemeral node away and ends its membership, unless the node has
+    /// failed or the other members stop too.
     async fn leave_before_stop(&self) {
         let leaving = async {
             let mut log_at = self.clock.now();
@@ -261,8 +267,8 @@ impl Inner {
             self.depart(grace_ends).await;
         }
         self.local.handed_over.cancel();
-        // A node that has applied its own removal learns when its vote is no longer needed. A node that only heard of
-        // it from the leader receives no more entries, and would wait in vain.
+        // A node that has applied its own removal learns when its vote is no longer needed. A node
+        // that only heard of it from the leader receives no more entries, and would wait in vain.
         if phase == Phase::Left && self.local.was_removed(&self.view()) {
             tracing::info!("waiting until the cluster no longer needs the vote of this node");
             let vote_removed = self.raft.control().vote_removed();
@@ -274,7 +280,8 @@ impl Inner {
             }
         }
         if phase == Phase::Left && self.was_forgotten().await {
-            // A supervisor does not restart a process that has left on purpose.
+            // End with an error, because a supervisor does not restart a process that seems to have
+            // left on purpose.
             let error = "the cluster has forgotten this node while it was unreachable: start it \
                          again, and it joins as a new member";
             let _ = self.local.fatal.set(error.into());
@@ -302,7 +309,7 @@ impl Inner {
         let stopped = server
             .shutdown(closing.for_requests(self.clock.now()))
             .await;
-        // The service of the application may have a handle of this node.
+        // Drop the application's service, because it may hold a handle to this node.
         self.program.store(None);
         if !stopped {
             tracing::warn!(
@@ -312,7 +319,8 @@ impl Inner {
         }
         let control = self.raft.control();
         if control.external().is_some() {
-            // A leader resigns over the network. If that takes too long, the next one waits for a timeout.
+            // A leader resigns over the network. If that takes too long, the next leader has to
+            // wait for a timeout.
             let left = closing.for_resignation(self.clock.now());
             let _ = tokio::time::timeout(left, control.shutdown()).await;
         } else {
@@ -333,7 +341,8 @@ impl Inner {
         tracing::info!(?took, "stopped");
     }
 
-    /// Returns whether the membership of this node has ended without its own leave, and without an operator.
+    /// Returns whether the cluster has forgotten this node: its membership ended although it did
+    /// not leave and no operator removed it.
     async fn was_forgotten(&self) -> bool {
         let view = self.view();
         let member = self.local.raft_id();
@@ -344,7 +353,8 @@ impl Inner {
         if self.local.was_removed(&view) || departure.is_leaving() {
             return departure.is_forgotten();
         }
-        // Only the leader knows, and this node may not know the leader.
+        // Only the leader knows why the membership ended. This node may not know the leader, so it
+        // asks several members.
         let others = view.state.nodes().filter(|node| node.raft_id != me.raft_id);
         let replies = others.take(POLLED_MAX).map(async |node| {
             let mut request = JoinRequest::new(self.local.spec.clone());
@@ -369,12 +379,13 @@ impl Inner {
         end.saturating_since(self.clock.now())
     }
 
-    /// Hands over the roles of this node once its work has ended, and says goodbye, until `end`.
+    /// Hands over the roles of this node once its work has ended, and says goodbye. Gives up at the
+    /// deadline `end`.
     async fn depart(&self, end: Instant) {
         let Some(me) = self.local.raft_id() else {
             return;
         };
-        // Successors need some of the time, too.
+        // Leave some of the time for the successors to take over.
         let work_ends = self.clock.now() + self.left_until(end) * 3 / 4;
         let what = "other members to take over the primaries and the Raft leadership of this node";
         let handing_over = self.hand_over(me, work_ends);
@@ -420,8 +431,9 @@ impl Inner {
         }
     }
 
-    /// Announces the stop. Waits until the work of this node as primary has ended, `work_ends` at the
-    /// latest, and until it is not the leader. Returns whether it should say goodbye.
+    /// Announces the shutdown. Waits until the work of this node as primary has ended, but at most
+    /// until `work_ends`, and then until the node is not the leader. Returns whether the node
+    /// should say goodbye.
     async fn hand_over(&self, me: RaftId, work_ends: Instant) -> bool {
         loop {
             let view = self.view();
@@ -507,8 +519,8 @@ impl Inner {
         }
     }
 
-    /// Returns when no other member keeps running, or too few for a quorum. Needs two such results in a row, because a
-    /// single connection may fail.
+    /// Returns when no other member keeps running, or too few for a quorum. Needs two such results
+    /// in a row, because a single connection may fail.
     async fn until_others_stop(&self) {
         let mut gone = 0;
         let mut stopping = BTreeSet::new();
@@ -519,8 +531,8 @@ impl Inner {
         }
     }
 
-    /// Returns whether enough other members keep running. Adds members that say that they stop to
-    /// `stopping`.
+    /// Returns whether enough other members keep running. Members that report that they are
+    /// stopping are added to `stopping`.
     async fn others_stay(&self, stopping: &mut BTreeSet<RaftId>) -> bool {
         let view = self.view();
         let voters = self.raft.control().stats().voters;

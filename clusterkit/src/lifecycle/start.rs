@@ -1,8 +1,10 @@
-//! From options to a running node: opens the storage, binds the ports, and builds the parts of the node.
+//! From options to a running node: opens the storage, binds the ports, and builds the parts of the
+//! node.
 //!
-//! `membership.rs` (on Raft) or `external.rs` then resumes, bootstraps or joins, and `settle.rs` waits for the cluster.
-//! Order matters: the node writes nothing before its options are validated and its port is bound, and proposes nothing
-//! before it knows which member its data directory belongs to.
+//! `membership.rs` (on Raft) or `external.rs` then resumes, bootstraps or joins, and `settle.rs`
+//! waits for the cluster. Order matters: the node writes nothing before its options are validated
+//! and its port is bound, and proposes nothing before it knows which member its data directory
+//! belongs to.
 
 mod checks;
 mod external;
@@ -48,7 +50,8 @@ use membership::{bootstrap_or_join, resume};
 use outcome::Aborted;
 use settle::settle;
 
-/// A node that has started: its state, its server, and the task that drives its part in the cluster.
+/// A node that has started: its state, its server, and the task that drives its part in the
+/// cluster.
 type Started = (Arc<Inner>, RunningServer, Task<()>);
 
 /// Opens the storage, binds the port, and makes the node a member.
@@ -63,8 +66,8 @@ pub(crate) async fn start(settings: Settings, runtimes: Runtimes) -> Result<Star
     started
 }
 
-/// Starts the node on its open storage. Starts it again if the directory has to forget something
-/// first.
+/// Starts the node on its open storage. Repeats the start if the data directory first has to forget
+/// a part of its identity.
 async fn start_on(
     storage: &Arc<dyn Storage>,
     settings: &Settings,
@@ -161,8 +164,8 @@ async fn open(
         .unwrap_or_else(|| Identity::new(settings.id.clone(), DiskId::from_bytes(entropy.id())));
     let last = identity.active;
     identity.incarnation = identity.incarnation.next(entropy.number());
-    // The label is written before the new incarnation is saved. Otherwise, after a crash in between, the store would
-    // look stale.
+    // The label is written before the new incarnation is saved. Otherwise, after a crash in
+    // between, the store would look stale.
     let store = store_label::renew(&settings, &identity).await?;
     identity.save(&*storage).map_err(at_storage)?;
 
@@ -239,7 +242,7 @@ async fn open(
     }
 }
 
-/// Puts the settings into the status with which a healthy cluster can stop serving.
+/// Adds a warning to the status for settings that can make a healthy cluster stop serving.
 fn warn_of_unsafe_settings(inner: &Inner) {
     let settings = &inner.settings;
     if settings.engine.is_some() && settings.timing.leases == Profile::Fast.timing().leases {
@@ -250,8 +253,9 @@ fn warn_of_unsafe_settings(inner: &Inner) {
     }
 }
 
-/// A member keeps its zone over a restart. If that is `"east"` with the quotes, a new node in `east` is in another
-/// zone.
+/// Warns of a zone name that has stray quotes or white space. A member keeps its zone across
+/// restarts. If that zone is `"east"` including the quotes, a new node in `east` counts as being in
+/// another zone.
 fn warn_of_untrimmed_zones(inner: &Inner) {
     let view = inner.view();
     if let Some(node) = view
@@ -270,7 +274,7 @@ fn warn_of_untrimmed_zones(inner: &Inner) {
     }
 }
 
-/// Creates the search of this process for its cluster.
+/// Creates the `ClusterSearch` with which this process looks for its cluster.
 fn search(
     settings: &Settings,
     identity: &Identity,
@@ -285,7 +289,7 @@ fn search(
         raft_id: identity.raft_id,
         address: Arc::from(spec.peer_address()),
     };
-    // No cluster knows a port that the system has just chosen.
+    // If the operating system has just chosen the port, no cluster can know this node's address.
     let has_known_address = settings.listen.port != 0
         || settings.advertise.is_some()
         || settings.peer_address.is_some();

@@ -1,4 +1,4 @@
-//! [`Steps`]: how long each step of a start took. A slow start leaves one log line that names them.
+//! [`Steps`]: how long each step of a start took. A slow start logs one line that lists the steps.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use clusterkit_base::clock::Clock;
 use clusterkit_core::time::Instant;
 
-/// A start that takes longer is logged with its steps.
+/// A start that takes at least this long is logged with its steps.
 const SLOW_START: Duration = Duration::from_secs(1);
 
 /// The steps of one start, each with its duration.

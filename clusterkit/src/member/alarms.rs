@@ -1,5 +1,5 @@
-//! [`OwnAlarms`]: the alarms of this process, and the rest of what it reports. They go into the log, so that every node shows
-//! them.
+//! [`OwnAlarms`]: the alarms of this process, and the other things that it reports about itself.
+//! They are committed to the cluster's log, so that every node shows them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,25 +19,28 @@ use crate::member::raft::RaftHandle;
 /// The shortest time between two proposals.
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often a request to stop is checked for its expiry.
+/// How often the node checks whether its request to stop has expired.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct OwnAlarms {
-    /// An alarm that needs an acknowledgement is here only until it is committed.
+    /// The alarms that this process has raised. An alarm that needs an acknowledgement stays here
+    /// only until it is committed.
     raised: watch::Sender<BTreeMap<AlarmKind, Alarm>>,
-    /// The replicas that have halted. They go into the log with the versions of the application.
+    /// The replicas that have halted. They are committed to the log together with the versions of
+    /// the application.
     pub(crate) halted: watch::Sender<BTreeSet<PartitionId>>,
     /// Why the node is not ready although it works: its build cannot read the stored data.
     pub(crate) unreadable: watch::Sender<Option<String>>,
-    /// Until when the request of this process to stop is valid. It takes the same way.
+    /// The time until which this process's request to stop is valid. It reaches the log in the same
+    /// report as `halted`.
     pub(crate) stop_request: watch::Sender<Option<UnixMillis>>,
     /// The notices that `driver/notices.rs` has released for the log.
     pub(crate) notices: watch::Sender<Vec<Notice>>,
 }
 
 impl OwnAlarms {
-    /// Returns whether this node was asked to stop, and has not been left running for long since.
+    /// Returns whether this node has a request to stop that has not expired yet.
     pub(crate) fn is_asked_to_stop(&self, now: UnixMillis) -> bool {
         self.stop_request.borrow().is_some_and(|until| now < until)
     }
@@ -66,13 +69,15 @@ impl OwnAlarms {
             .send_if_modified(|raised| raised.remove(&kind).is_some());
     }
 
-    /// Waits until the log has the last alarm of `kind`, which needs an acknowledgement.
+    /// Waits until the last alarm of `kind` is committed to the log. `kind` must be a kind that
+    /// needs an acknowledgement.
     pub(crate) async fn committed(&self, kind: AlarmKind) {
         let mut raised = self.raised.subscribe();
         drop(raised.wait_for(|raised| !raised.contains_key(&kind)).await);
     }
 
-    /// Returns the alarms that `state` lacks, as notices: the cluster may have no quorum.
+    /// Returns the alarms that are not in `state` yet, as notices. The cluster may have no quorum
+    /// to commit them.
     pub(crate) fn uncommitted(&self, state: &ClusterState) -> Vec<Notice> {
         let raised = self.raised.borrow().clone();
         let committed = state.alarms();
@@ -84,19 +89,23 @@ impl OwnAlarms {
             .collect()
     }
 
-    /// The state has no clock, and keeps a slow peer in the ISR for as long as it has the request.
+    /// Withdraws the request to stop if it has expired and the process keeps running. The
+    /// replicated state has no clock, so it cannot expire the request itself, and it keeps a slow
+    /// peer in the ISR for as long as it has the request.
     fn withdraw_abandoned_stop(&self, state: &ClusterState, me: RaftId, now: UnixMillis) {
         if state
             .departure_of(me)
             .is_some_and(|departure| departure.is_stop_abandoned(now))
         {
-            // The log may not have a renewal yet.
+            // Check the local expiry time too, because the log may not have a renewal of the
+            // request yet.
             self.stop_request
                 .send_if_modified(|until| until.take_if(|until| *until <= now).is_some());
         }
     }
 
-    /// Keeps the alarms and the `report` in the log equal to those of the process `incarnation`. Never returns.
+    /// Keeps the alarms and the `report` in the cluster's log up to date with the local values of
+    /// the process `incarnation`. Never returns.
     pub(crate) async fn publish(
         &self,
         raft: &RaftHandle,

@@ -30,7 +30,7 @@ pub(crate) fn unavailable(detail: &str) -> PeerError {
     }
 }
 
-/// Returns a message of `protocol`, whose name has at most 255 bytes.
+/// Encodes a message of `protocol`. The name of the protocol must have at most 255 bytes.
 pub(crate) fn write_message(from: RaftId, protocol: &str, content: &[u8]) -> Bytes {
     let length = u8::try_from(protocol.len()).expect("invariant: the caller has checked it");
     let parts = [

@@ -1,6 +1,8 @@
-//! [`Control`]: the control plane of this node, which is embedded Raft or the log of a [`ControlEngine`].
+//! [`Control`]: the control plane of this node, which is embedded Raft or the log of a
+//! [`ControlEngine`].
 //!
-//! Both are a `ControlPlane`. This type has the few calls in which they differ; `raft.rs` holds it.
+//! Both are a `ControlPlane`. This type has the few calls in which they differ. The `RaftHandle` in
+//! `raft.rs` holds it.
 //!
 //! [`ControlEngine`]: crate::engine::ControlEngine
 

@@ -1,4 +1,5 @@
-//! [`Delays`]: what this node knows about the speed of its peers and of its own disk. `peers/slow_nodes.rs` reports it.
+//! [`Delays`]: what this node knows about the speed of its peers and of its own disk.
+//! `peers/slow_nodes.rs` reports it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +13,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 use tokio::sync::Notify;
 
-/// A sample has the first so many fsyncs of its round.
+/// The maximum number of fsyncs in a sample. Only the first fsyncs of a round are recorded.
 const FSYNCS_MAX: usize = 64;
 
 #[derive(Default)]
@@ -22,11 +23,11 @@ pub(crate) struct Delays {
     unreported: Mutex<BTreeMap<RaftId, (Duration, u32)>>,
     pub(crate) noticed: Notify,
     fsyncs: Mutex<Fsyncs>,
-    /// The size of all messages of the application so far.
+    /// The total size of the application's messages so far, in bytes.
     bytes: AtomicU64,
 }
 
-/// The shortest round trip to a peer since it last moved.
+/// The shortest round trip to a peer since its address or zone last changed.
 struct Distance {
     address: Arc<str>,
     zone: Arc<str>,
@@ -67,7 +68,8 @@ impl Delays {
         took
     }
 
-    /// Returns the live members whose distance is unknown, and forgets the nodes that are no longer members.
+    /// Returns the live members whose distance is unknown, and forgets the nodes that are no longer
+    /// members.
     pub(crate) fn unmeasured(&self, state: &ClusterState) -> Vec<Arc<Node>> {
         let mut distances = lock(&self.distances);
         distances.retain(|node, known| state.node(*node).is_some_and(|node| known.is_about(node)));
@@ -88,7 +90,7 @@ impl Delays {
         }
     }
 
-    /// Returns the mean delay by each node since the last call.
+    /// Returns the mean delay that each node has caused since the last call.
     pub(crate) fn take_delays(&self) -> Vec<(RaftId, Duration)> {
         let unreported = std::mem::take(&mut *lock(&self.unreported));
         unreported
@@ -136,7 +138,8 @@ impl Delays {
     pub(crate) fn fsync_times(&self, now: Instant) -> Vec<Duration> {
         let fsyncs = lock(&self.fsyncs);
         match fsyncs.running_since {
-            // An fsync may be longer than a round. If the one before it was fast, that is a single pause.
+            // An fsync may take longer than a round. If the previous fsync was fast, this is only a
+            // single pause, so report the shorter of the two times.
             Some(since) if fsyncs.times.is_empty() => {
                 vec![fsyncs.last.min(now.saturating_since(since))]
             }
@@ -145,8 +148,9 @@ impl Delays {
     }
 }
 
-/// Returns the part of a round trip between two zones that is distance, and not slowness. `shortest` is the shortest round
-/// trip so far, and `tolerated` the longest one that the profile is made for.
+/// Returns the part of a round trip between two zones that is due to distance, and not to a slow
+/// node. `shortest` is the shortest round trip so far, and `tolerated` is the longest round trip
+/// that the profile is designed for.
 pub(crate) fn distance(zones: [&str; 2], shortest: Duration, tolerated: Duration) -> Duration {
     match zones {
         ["", _] | [_, ""] => shortest,

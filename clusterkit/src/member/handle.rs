@@ -31,21 +31,22 @@ pub(crate) enum Message {
     Input(Box<Input>, oneshot::Sender<()>),
     /// A request of another node.
     Request(PeerRequest, oneshot::Sender<PeerReply>),
-    /// This process of a member is proven dead.
+    /// The given process of a member is proven dead.
     Death(RaftId, Incarnation),
     /// This member has refused a connection.
     Refused(RaftId),
 }
 
 impl MemberHandle {
-    /// Returns how late the driver is scheduled.
+    /// Returns the record of the driver's scheduling delays.
     pub(crate) fn local_health(&self) -> MutexGuard<'_, LocalHealth> {
         self.local_health
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes an input to the member, and waits until it has taken effect. Returns false if the driver is not running.
+    /// Passes an input to the member, and waits until it has taken effect. Returns false if the
+    /// driver is not running.
     pub(crate) async fn tell(&self, input: Input) -> bool {
         let Some(inbox) = self.inbox.get() else {
             return false;
@@ -61,16 +62,16 @@ impl MemberHandle {
         inbox.is_some_and(|inbox| inbox.try_send(message).is_ok())
     }
 
-    /// Passes a request of another node to the member. Returns `None` if the driver is not running, or its inbox is
-    /// full.
+    /// Passes a request of another node to the member. Returns `None` if the driver is not running,
+    /// or its inbox is full.
     pub(crate) async fn request(&self, request: PeerRequest) -> Option<PeerReply> {
         let (reply_to, reply) = oneshot::channel();
         self.post(Message::Request(request, reply_to));
-        // A message that was not queued has dropped its sender.
+        // If the message was not queued, its sender was dropped, so this wait ends at once.
         reply.await.ok()
     }
 
-    /// Handles a join request: of a new node, or of a member that has restarted.
+    /// Handles a join request, either from a new node or from a member that has restarted.
     pub(crate) async fn admit(&self, request: JoinRequest) -> JoinReply {
         let request = PeerRequest::Join(Box::new(request));
         match self.request(request).await {

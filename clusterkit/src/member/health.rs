@@ -29,7 +29,8 @@ impl OwnHealth {
         }
     }
 
-    /// Returns the status that decides whether the node is ready. A full disk still serves reads and deletes.
+    /// Returns the status that decides whether the node is ready. It ignores a full disk, because
+    /// the node can still serve reads and deletes.
     pub(crate) fn readiness(&self) -> HealthReport {
         let reason = match (self.reported.health, self.disk_fault()) {
             (Health::Healthy | Health::Unhealthy, Some(fault)) => fault,

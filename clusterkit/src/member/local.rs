@@ -12,7 +12,7 @@ use non_structural_derive::non_structural_derive;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Who this node is, where it stores that, and how far its process is in its lifecycle.
+/// The identity of this node, the storage that holds it, and the lifecycle phase of its process.
 #[non_structural_derive(Send, Sync)]
 pub(crate) struct LocalNode {
     pub(crate) spec: NodeSpec,
@@ -23,7 +23,8 @@ pub(crate) struct LocalNode {
     /// Whether this process is no longer a member.
     is_over: AtomicBool,
     is_in_second_cluster: AtomicBool,
-    /// Cancelled when the application can no longer hand its data over, so that a shutdown must not wait for that.
+    /// Cancelled when the application can no longer hand its data over, so that a shutdown must not
+    /// wait for the data to move.
     pub(crate) cannot_leave: CancellationToken,
     /// Cancelled when this node begins to stop: it is no longer ready.
     pub(crate) stopping: CancellationToken,
@@ -98,7 +99,8 @@ impl LocalNode {
         self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether a member has met an older cluster with the same members. This node then serves nothing.
+    /// Returns whether a member has met an older cluster with the same members. This node then
+    /// serves nothing.
     pub(crate) fn is_in_second_cluster(&self) -> bool {
         self.is_in_second_cluster.load(Ordering::SeqCst)
     }
@@ -118,8 +120,8 @@ impl LocalNode {
         });
     }
 
-    /// Ends this process with an error, which [`ClusterKit::run_until_signal`](crate::ClusterKit::run_until_signal)
-    /// returns.
+    /// Ends this process with an error, which
+    /// [`ClusterKit::run_until_signal`](crate::ClusterKit::run_until_signal) returns.
     pub(crate) fn fail(&self, error: String) {
         // The first error wins.
         let _ = self.fatal.set(error);

@@ -1,4 +1,5 @@
-//! This node as a member: its identity and health, and the handles on core's `Member`, the control plane and its peers.
+//! This node as a member: its identity and health, and the handles on core's `Member`, the control
+//! plane and its peers.
 
 pub(crate) mod alarms;
 pub(crate) mod codec;

@@ -1,7 +1,8 @@
 //! The addresses of members: those in the Raft log, and newer ones that other nodes have named.
 //!
-//! `clusterkit_core::member::Addresses` has the rules. Every request to a member goes through [`Routes`],
-//! which uses the newer address until the Raft log contains it, and the transport that the options select.
+//! `clusterkit_core::member::Addresses` has the rules. Every request to a member goes through
+//! [`Routes`]. That type uses the newer address until the Raft log contains it, and sends over the
+//! transport that the options select.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -27,7 +28,7 @@ use non_structural_derive::non_structural_derive;
 pub(crate) struct Routes {
     sender: Sender,
     found: RwLock<Addresses>,
-    /// The members that have failed a request since [`Self::take_failed`].
+    /// The members to which a request has failed since the last call of [`Self::take_failed`].
     failed: Mutex<BTreeSet<RaftId>>,
 }
 
@@ -74,12 +75,14 @@ impl Routes {
             Sender::Http(http) => http.forget_all(),
             #[cfg(feature = "grpc")]
             Sender::Grpc(grpc) => grpc.forget_all(),
-            // Only secured nodes have certificates.
+            // Only secured nodes have certificates, and a node with a custom transport cannot be
+            // secured.
             Sender::Custom(_) => {}
         }
     }
 
-    /// Records where a member was found, unless `state` knows that process already. Returns whether the address is new.
+    /// Records where a member was found, unless `state` knows that process already. Returns whether
+    /// the address is new.
     pub(crate) fn find(&self, peer: &Peer, state: &ClusterState) -> bool {
         let mut found = self.found.write().unwrap_or_else(PoisonError::into_inner);
         let is_new = found.find(peer, state);

@@ -1,5 +1,5 @@
-//! [`PeriodTable`]: the periods that each node sets itself, and of which the longest in the cluster is the safe one.
-//! `peers/clocks.rs` exchanges them.
+//! [`PeriodTable`]: the periods that each node configures for itself. For each period, the safe
+//! value is the longest one in the cluster. `peers/clocks.rs` exchanges them between the nodes.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

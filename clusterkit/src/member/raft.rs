@@ -1,4 +1,5 @@
-//! [`RaftHandle`]: reads the applied Raft state, and proposes commands. Every proposal of this node goes through it.
+//! [`RaftHandle`]: reads the applied Raft state, and proposes commands. Every proposal of this node
+//! goes through it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,7 +14,8 @@ use crate::member::control::Control;
 use crate::member::takeover;
 use crate::telemetry::metrics::Measured;
 
-/// The control plane of this node. It opens when the node becomes a member, which is after the server has started.
+/// The control plane of this node. It opens when the node becomes a member, which is after the
+/// server has started.
 #[non_structural_derive(Send, Sync)]
 pub(crate) struct RaftHandle {
     control: OnceLock<Control>,
@@ -82,7 +84,8 @@ impl RaftHandle {
         } = command
         {
             let state = &control.view().state;
-            // Members of earlier releases do not announce that their store is volatile.
+            // Members of earlier releases do not announce that their store is volatile, so this
+            // node goes by its own store.
             let own = state.node(control.raft_id()).and_then(|node| node.store);
             if !own.is_some_and(StoreSpec::is_volatile)
                 && let Some(reason) = takeover::forbids_replacement(state, member)

@@ -8,10 +8,11 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 
-/// For how long every round trip must be slow. A busy machine delays some responses, but not all.
+/// How long all round trips to a member must be slow before the node warns. A busy machine delays
+/// some responses, but not all.
 const SLOW_FOR: Duration = Duration::from_secs(3);
 
-/// A measurement that is older says nothing about the present.
+/// A measurement older than this says nothing about the current network, and is discarded.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 
 /// The members to which all recent round trips were slow.
@@ -41,7 +42,8 @@ impl RoundTrips {
     pub(crate) fn record(&self, node: RaftId, took: Duration, now: Instant) {
         let mut slow = self.slow();
         slow.retain(|_, slow| now < slow.until + FORGOTTEN_AFTER);
-        // With jitter and an fsync, elections begin well below the limit.
+        // Because of jitter and an fsync, elections already begin when round trips are well below
+        // the limit.
         if took < self.limit * 3 / 4 {
             slow.remove(&node);
             return;

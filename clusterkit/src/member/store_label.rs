@@ -1,8 +1,8 @@
 //! Renews the label that this node keeps in the application's store.
 //!
 //! With the label, the node checks whether the store still has the data that the cluster expects.
-//! `clusterkit_core::store` defines it; `clusterkit_core::state` decides what happens if it does not
-//! fit.
+//! `clusterkit_core::store` defines the label, and `clusterkit_core::state` decides what happens if
+//! the label does not match.
 
 use std::io;
 
@@ -12,8 +12,8 @@ use clusterkit_core::store::{Label, StoreSpec};
 use crate::config::options::Settings;
 use crate::error::StartError;
 
-/// Renews the label in the application's store for the process of `identity`. Returns the description
-/// of the store for the cluster, or `None` if the application has set no store.
+/// Renews the label in the application's store for the process of `identity`. Returns the
+/// description of the store for the cluster, or `None` if the application has set no store.
 pub(crate) async fn renew(
     settings: &Settings,
     identity: &Identity,

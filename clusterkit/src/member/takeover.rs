@@ -1,9 +1,10 @@
-//! When a new node may take the place of members, and when a replaced one may return. The rules are the same on all
-//! control planes.
+//! The rules for when a new node may replace members, and when a replaced member may return. They
+//! are the same on all control planes.
 //!
-//! A node with an empty directory cannot tell a lost disk from a volume that is not mounted, or from the members of
-//! another deployment. So it never displaces the last replica of durable data: only an operator gives that up.
-//! `lifecycle/start/external.rs` asks for the new node, `raft.rs` for the leader that admits it.
+//! A node with an empty directory cannot tell a lost disk from a volume that is not mounted, or
+//! from the members of another deployment. So it never displaces the last replica of durable data:
+//! only an operator may give up that replica. `lifecycle/start/external.rs` applies these rules on
+//! the new node, and `raft.rs` applies them on the leader that admits the node.
 
 use clusterkit_core::event::{Event, EventKind, LeaveReason};
 use clusterkit_core::id::{PartitionId, RaftId};
@@ -12,7 +13,7 @@ use clusterkit_core::planted;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::shell_word;
 
-/// How many nodes a message names.
+/// The maximum number of nodes that an error message names.
 const NAMED_MAX: usize = 5;
 
 /// Returns why no new node may take over the cluster while its members are silent.
@@ -34,13 +35,16 @@ pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
     })
 }
 
-/// Returns why no new node may replace `member`: it has writes of a partition that the live nodes may lack.
+/// Returns why no new node may replace `member`: it has writes of a partition that the live nodes
+/// may lack.
 pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Option<String> {
     planted!(ReplaceLastHolder => return None);
     let node = state.node(member).filter(|node| node.has_durable_store())?;
     let id = &node.id;
     let is_live_peer = |other| other != member && state.is_live(other);
-    // Any majority may be alone in having a write. The size of a row would shrink with each replacement.
+    // With quorum writes, a write may exist only on some majority of the replicas, so a read quorum
+    // must stay live. The quorum is not computed from the size of the row, because that would
+    // shrink with each replacement.
     let read_quorum = if state.may_hold_quorum_writes(node) {
         let factor = state.config().replication_factor as usize;
         state.nodes().len().min(factor).div_ceil(2)
@@ -68,8 +72,9 @@ pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Optio
     })
 }
 
-/// Returns why the directory of the former `member` may not join as a new node: that would discard data which the cluster
-/// may lack. `moves_data`: whether the application has a hook that copies partitions.
+/// Returns why the directory of the former `member` may not join as a new node: joining would
+/// discard data which the cluster may lack. `moves_data` says whether the application has a hook
+/// that copies partitions.
 pub(crate) fn forbids_return(
     state: &ClusterState,
     member: RaftId,
@@ -90,7 +95,8 @@ pub(crate) fn forbids_return(
     })
 }
 
-/// Returns whether the cluster is known to have lost no data since it replaced the former member `member`.
+/// Returns whether the cluster is known to have lost no data since it replaced the former member
+/// `member`.
 fn has_lost_nothing_since(state: &ClusterState, member: RaftId) -> bool {
     let is_removal = |event: &Event| {
         matches!(&event.kind, EventKind::NodeLeft(left)

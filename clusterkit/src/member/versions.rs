@@ -1,7 +1,8 @@
 //! Refuses a build whose application is older than the version that the cluster uses.
 //!
-//! A starting node checks its own state. A new node on Raft has none before it is a member, so it sends its versions
-//! with its join request, and the node that receives the request checks them.
+//! A starting node checks against its own copy of the cluster state. A new node on Raft has no
+//! state before it is a member, so it sends its versions with its join request, and the node that
+//! receives the request checks them.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +12,12 @@ use clusterkit_core::member::message::JoinRequest;
 use clusterkit_core::state::ClusterState;
 use serde::{Deserialize, Serialize};
 
-/// The version of each state in a build, unless it is 0.
+/// The version of each application state in a build, by name. States whose version is 0 are left
+/// out.
 type Versions = BTreeMap<String, u32>;
 
-/// A join request with the field of [`JoinVersions`]. [`JoinRequest`] is exhaustive, so it cannot get that field.
+/// A join request with the field of [`JoinVersions`]. [`JoinRequest`] is exhaustive, so it cannot
+/// get that field.
 #[derive(Serialize)]
 pub(crate) struct VersionedJoin<'a> {
     #[serde(flatten)]
@@ -30,7 +33,8 @@ pub(crate) struct JoinVersions {
     pub(crate) versions: Versions,
 }
 
-/// Fails if the cluster uses a version of the application that a build with `versions` does not have.
+/// Fails if the cluster uses a version of the application that a build with `versions` does not
+/// have.
 pub(crate) fn check_versions(versions: &Versions, state: &ClusterState) -> Result<(), ConfigError> {
     for (name, &used) in state.application_versions() {
         let own = versions.get(name).copied().unwrap_or(0);

@@ -1,4 +1,5 @@
-//! [`Delegation`]: an ownership under which another process works. `rt/guards.rs` counts it like the work in `work.rs`.
+//! [`Delegation`]: an ownership under which another process works. `rt/guards.rs` tracks it in the
+//! same way as the guarded writes and jobs of `work.rs`.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -13,13 +14,16 @@ use crate::node::ClusterKit;
 use crate::node::jobs::RESTART_BACKOFF;
 use crate::node::load::Call;
 
-/// The ownership of a partition, on behalf of another process. Returned by [`ClusterKit::delegate`].
+/// The ownership of a partition, on behalf of another process. Returned by
+/// [`ClusterKit::delegate`].
 ///
-/// No other node becomes the owner before this value is dropped, or before the last time that
-/// [`valid_until`](Self::valid_until) has returned, whichever comes first. That also holds if this node shuts down, is
-/// removed or crashes. So tell the other process each such time, and drop the value when it has stopped its work.
+/// No other node becomes the owner before this value is dropped, or before the latest deadline that
+/// [`valid_until`](Self::valid_until) has returned, whichever comes first. That also holds if this
+/// node shuts down, is removed or crashes. So pass each new deadline to the other process, and drop
+/// this value when that process has stopped its work.
 ///
-/// Drop it soon after [`releasing`](Self::releasing) or [`lost`](Self::lost): until then, nobody serves the partition.
+/// Drop this value soon after [`releasing`](Self::releasing) or [`lost`](Self::lost) has returned.
+/// Until it is dropped, nobody serves the partition.
 #[must_use = "dropping it ends the delegation"]
 pub struct Delegation {
     node: ClusterKit,
@@ -27,11 +31,12 @@ pub struct Delegation {
 }
 
 impl ClusterKit {
-    /// Waits until this node owns `partition`, and returns the ownership for another process. Returns `None` once the
-    /// node has begun to shut down.
+    /// Waits until this node owns `partition`, and returns the ownership for another process.
+    /// Returns `None` once the node has begun to shut down.
     ///
     /// # Panics
-    /// When the node was started without [`Options::delegates_ownership`](crate::Options::delegates_ownership).
+    /// When the node was started without
+    /// [`Options::delegates_ownership`](crate::Options::delegates_ownership).
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -90,9 +95,10 @@ impl Delegation {
         self.token.epoch()
     }
 
-    /// Returns until when the other process may work, by [`ClusterKit::now`]. Each renewal of the lease makes it later.
-    /// Returns `None` if the ownership is [`lost`](Self::lost), or if a handover would reach its deadline before that time.
-    /// The times that it has returned before stay valid.
+    /// Returns the deadline until which the other process may work, on the clock of
+    /// [`ClusterKit::now`]. Each renewal of the lease extends it. Returns `None` if the ownership
+    /// is [`lost`](Self::lost), or if a handover would reach its own deadline first. The deadlines
+    /// that earlier calls have returned stay valid.
     #[must_use]
     pub fn valid_until(&self) -> Option<Instant> {
         let ownership = &self.node.inner.ownership;
@@ -100,15 +106,16 @@ impl Delegation {
             .guards
             .promise((self.partition(), self.epoch()), || {
                 let until = ownership.continue_work(&self.token).ok()?.valid_until();
-                // A promise that outlasts its ownership holds the fence back, and with it every new owner in the cluster.
+                // A promised deadline that outlasts its ownership would hold the fence back, and so
+                // delay every new owner in the cluster.
                 self.handover_deadline()
                     .is_none_or(|deadline| until <= deadline)
                     .then_some(until)
             })
     }
 
-    /// Runs a request of the other process. Its guarded writes to the partition belong to this ownership, so they do not
-    /// wait for a handover that waits for that process.
+    /// Runs a request of the other process. The request's guarded writes to the partition belong to
+    /// this ownership, so they do not wait for a handover that is itself waiting for that process.
     #[doc(hidden)] // for the objects of the agent
     pub async fn within<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let inner = &self.node.inner;
@@ -118,7 +125,8 @@ impl Delegation {
         result.inspect(|_| call.succeed())
     }
 
-    /// Returns about when the leader will complete the open handover without waiting for this node.
+    /// Returns the approximate time at which the leader will complete the open handover without
+    /// waiting for this node.
     fn handover_deadline(&self) -> Option<Instant> {
         let state = &self.node.inner.view().state;
         let limit = Duration::from_millis(state.config().handover_deadline_ms);
@@ -126,15 +134,16 @@ impl Delegation {
         Some(self.node.now() + deadline.saturating_since(self.node.wall()))
     }
 
-    /// Waits until a handover or a shutdown waits only for delegations: all requests, streams and jobs of the
-    /// partition in this process have ended, and no new ones begin.
+    /// Waits until a handover or a shutdown waits only for delegations: all requests, streams and
+    /// jobs of the partition in this process have ended, and no new ones begin.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn releasing(&self) {
         let inner = &self.node.inner;
         let partition = self.partition();
-        // In a shutdown, the partition is served until its handover begins, or until it is clear that none will.
+        // In a shutdown, the partition is served until its handover begins, or until it is clear
+        // that none will.
         let handed_over = &inner.local.handed_over;
         let is_due =
             || handed_over.is_cancelled() || inner.view().state.handover(partition).is_some();

@@ -20,7 +20,8 @@ use crate::peers::messenger::RpcError;
 pub struct NodeHandle(ClusterKit);
 
 impl NodeHandle {
-    /// This file in the data directory says that the store is from a history which the cluster has lost.
+    /// If this file is in the data directory, the store comes from a history that the cluster has
+    /// lost.
     pub const DIVERGED_FILE: &str = "clusterkit.diverged";
 
     /// Wraps a running node.
@@ -35,7 +36,8 @@ impl NodeHandle {
         &self.0
     }
 
-    /// Waits until the last alarm of `kind`, which needs an acknowledgement, would survive a crash.
+    /// Waits until the last alarm of `kind` is committed, so that it would survive a crash. `kind`
+    /// must be a kind that needs an acknowledgement.
     pub async fn alarm_committed(&self, kind: AlarmKind) {
         self.0.inner.alarms.committed(kind).await;
     }
@@ -46,10 +48,11 @@ impl NodeHandle {
         Attempt::begin(&self.0, begun)
     }
 
-    /// Runs `send` with the relay for the member `to`, if it needs one.
+    /// Runs `send`, and passes it the relay for the member `to`, if that member is reached through
+    /// a relay.
     ///
     /// # Errors
-    /// The error of `send`, or that a better route was found.
+    /// The error of `send`, or an error that says that a better route was found meanwhile.
     pub async fn on_route<F>(
         &self,
         to: RaftId,
@@ -64,7 +67,8 @@ impl NodeHandle {
     /// Records how long `peer` took to accept entries.
     pub fn record_append(&self, peer: RaftId, took: Duration) {
         let inner = &self.0.inner;
-        // The cause may be another one than the network.
+        // The delay may have another cause than the network, so no tolerance for the network is
+        // applied.
         if let Some(delay) = inner
             .slow_nodes
             .delay_beyond_distance(peer, took, Duration::ZERO)
@@ -76,7 +80,8 @@ impl NodeHandle {
     /// Runs `write`, which ends with an fsync of the WAL, and records its time.
     pub async fn time_fsync<F: Future>(&self, write: F) -> F::Output {
         let inner = &self.0.inner;
-        // The fsync that a round has asked for must not keep it going.
+        // An fsync that a measurement round has requested is not recorded as a delay, or it would
+        // keep the measurement going.
         let accused = inner.local.raft_id().filter(|_| !self.needs_fsync());
         inner.delays.begin_fsync(self.0.now());
         let written = write.await;
@@ -87,28 +92,32 @@ impl NodeHandle {
         written
     }
 
-    /// Returns whether the search for a slow node needs the time of an fsync, even if nothing is to be written.
+    /// Returns whether slow-node detection needs to time an fsync, even if there is nothing to
+    /// write.
     #[must_use]
     pub fn needs_fsync(&self) -> bool {
         self.0.inner.delays.needs_fsync(self.0.now())
     }
 
-    /// Returns how long a primary waits for one of the `missing` replicas to compare its log with, `None` if there is no limit.
+    /// Returns how long a primary waits for one of the `missing` replicas, with whose log it needs
+    /// to compare its own. Returns `None` if it waits without a limit.
     #[must_use]
     pub fn replica_wait_limit(&self, missing: &[RaftId]) -> Option<Duration> {
-        // The log may not have the setting of this process yet.
+        // Check the local setting too, because the cluster's log may not have the setting of this
+        // process yet.
         let is_limited = self.0.inner.settings.application.awaits_replicas != Some(true);
         let limit = self.0.log_view().state.replica_wait_limit(missing);
         limit.filter(|_| is_limited)
     }
 
-    /// Returns whether that wait has a limit for every replica.
+    /// Returns whether a primary's wait for missing replicas has a limit for every replica.
     #[must_use]
     pub fn prefers_availability(&self) -> bool {
         self.0.log_view().state.prefers_availability()
     }
 
-    /// Ends that wait for the primaries of these epochs. The state shows whether that has succeeded.
+    /// Ends the wait for missing replicas, for the primaries of these partitions and epochs. The
+    /// cluster state shows whether the command has succeeded.
     pub async fn give_up_replicas(&self, partitions: Vec<(PartitionId, Epoch)>) {
         let at = self.0.wall();
         if let Err(error) = self
@@ -122,7 +131,8 @@ impl NodeHandle {
         }
     }
 
-    /// Records that the primaries of these epochs may lack quorum writes. The state shows whether that has succeeded.
+    /// Records that the primaries of these partitions and epochs may lack quorum writes. The
+    /// cluster state shows whether the command has succeeded.
     pub async fn lose_quorum_writes(&self, partitions: Vec<(PartitionId, Epoch)>) {
         let command = Command::LoseQuorumWrites {
             partitions,
@@ -138,8 +148,8 @@ impl NodeHandle {
         self.0.inner.alarms.halted.send_replace(partitions);
     }
 
-    /// Sets or deletes the custom data under `key`, if that still has the `expected` version. Returns false if the outcome is
-    /// unknown.
+    /// Sets or deletes the custom data under `key`, if that still has the `expected` version.
+    /// Returns false if the outcome is unknown.
     pub async fn replace_data(
         &self,
         key: &str,
@@ -155,7 +165,8 @@ impl NodeHandle {
         matches!(writing.await, Ok(_) | Err(ProposeError::Rejected(_)))
     }
 
-    /// Keeps this node from being ready while its build cannot read its data, for this `reason`.
+    /// Reports that this build cannot read the node's data, for this `reason`. The node is not
+    /// ready until a call with `None` clears the reason.
     pub fn report_unreadable(&self, reason: Option<String>) {
         self.0.inner.alarms.unreadable.send_replace(reason);
     }
@@ -166,7 +177,8 @@ impl NodeHandle {
         format!("{:?}", crate::config::files::executable_stamp())
     }
 
-    /// Returns the time of the cluster, once this node has compared its clock.
+    /// Returns the time of the cluster, or `None` until this node has compared its clock with the
+    /// other members.
     #[must_use]
     pub fn checked_wall(&self) -> Option<UnixMillis> {
         let is_checked = self.0.inner.cluster_clock.is_checked();

@@ -1,7 +1,8 @@
 //! [`Inner`]: the parts of a running node, wired together.
 //!
-//! `lifecycle/start.rs` creates it. Code that spans the parts holds all of it: the driver, the HTTP backend,
-//! readiness and shutdown. A part owns its state, and holds only the parts that it uses. It never sees `Inner`.
+//! `lifecycle/start.rs` creates it. Code that spans several parts holds the whole `Inner`: the
+//! driver, the HTTP backend, readiness and shutdown. Each part owns its state, holds only the other
+//! parts that it uses, and never sees `Inner`.
 
 use std::fmt;
 use std::sync::atomic::AtomicBool;
@@ -87,7 +88,8 @@ pub(crate) struct Inner {
     pub(crate) recovery: Arc<Recovery>,
     pub(crate) prestop: StopPreparation,
     pub(crate) requests: Requests,
-    /// Whether this process has had all its replicas in sync.
+    /// Whether all replicas of this node have been in sync at some point since this process
+    /// started.
     pub(crate) was_synced: AtomicBool,
     /// Set if the node is not secured, and its port is on loopback.
     pub(crate) loopback_guard: OnceLock<LoopbackGuard>,

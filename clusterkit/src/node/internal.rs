@@ -1,4 +1,5 @@
-//! The methods of [`ClusterKit`] with which the other crates of ClusterKit follow the Raft log and reach peers.
+//! The methods of [`ClusterKit`] with which the other crates of ClusterKit follow the Raft log and
+//! reach peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,18 +31,21 @@ impl ClusterKit {
         self.inner.raft.control().changed(after).await
     }
 
-    /// As [`Self::log_changed`], but may sleep through changes of custom data, except those of `key`.
+    /// Like [`Self::log_changed`], but may not wake up for changes of custom data, unless they
+    /// change `key`.
     pub async fn log_changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
         self.inner.raft.control().changed_for(after, key).await
     }
 
-    /// Returns the time to add to a timeout by which this node judges a peer, because it is scheduled late itself.
+    /// Returns the time that this node adds to its timeouts for peers, to make up for its own
+    /// scheduling delays.
     #[must_use]
     pub fn grace(&self) -> Duration {
         self.inner.member.local_health().grace(self.now())
     }
 
-    /// As [`Self::ask`], but through another member while the link is broken.
+    /// Like [`Self::ask`], but relays the message through another member while the direct link is
+    /// broken.
     ///
     /// # Errors
     /// [`RpcError`], which says whether the message may have been delivered.

@@ -1,4 +1,5 @@
-//! Exclusive jobs that follow their partition from node to node: one for each partition, or a cluster singleton.
+//! Exclusive jobs that follow their partition from node to node: one for each partition, or a
+//! cluster singleton.
 //!
 //! Each run of a job is a [`ClusterKit::run_while_owned`], which `work.rs` has.
 
@@ -23,19 +24,22 @@ pub(super) const RESTART_BACKOFF: Duration = Duration::from_millis(50);
 /// The backoff after a panic, which is likely to repeat.
 const PANIC_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The shortest time between two warnings about an expired lease, which ends the jobs of all partitions together.
+/// The shortest time between two warnings about an expired lease, which ends the jobs of all
+/// partitions together.
 const WARN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ClusterKit {
-    /// Runs `job` on one node of the cluster at a time: the owner of the key `name`. Call it on every node. It returns
-    /// when this node has stopped.
+    /// Runs `job` on one node of the cluster at a time: the owner of the key `name`. Call it on
+    /// every node. It returns when this node has stopped.
     ///
-    /// The job runs under [`run_while_owned`](Self::run_while_owned), and starts anew on each new owner. If it returns
-    /// or fails while this node is still the owner, it is restarted after 50 ms, and after a panic after 5 s. It must
-    /// return soon after [`Owned::releasing`]: until it does, the partition of `name` accepts no new work.
+    /// The job runs under [`run_while_owned`](Self::run_while_owned), and starts anew on each new
+    /// owner. If it returns or fails while this node is still the owner, it is restarted after 50
+    /// ms. If it panics, it is restarted after 5 s. It must return soon after [`Owned::releasing`]:
+    /// until it does, the partition of `name` accepts no new work.
     ///
-    /// When the lease of this node expires, the job is dropped, and a warning is logged. If the node is still the owner
-    /// at the next renewal, the job starts again with the same [`Owned::epoch`].
+    /// When the lease of this node expires, the job is dropped, and a warning is logged. If the
+    /// node is still the owner at the next renewal, the job starts again with the same
+    /// [`Owned::epoch`].
     ///
     /// # Cancel safety
     /// Dropping the future drops the job at the point that it has reached.
@@ -78,10 +82,11 @@ impl ClusterKit {
         }
     }
 
-    /// Runs `job` for each partition that this node owns, each in a task of the current runtime. Call it on every node.
-    /// It returns when this node has stopped. The jobs move and restart as that of
-    /// [`run_singleton`](Self::run_singleton) does. A panic outside a job, as in its `Drop` or in the `Display` of its
-    /// error, stops the node, because the job of that partition would not run again.
+    /// Runs `job` for each partition that this node owns, each in a task of the current runtime.
+    /// Call it on every node. It returns when this node has stopped. The jobs move and restart in
+    /// the same way as the job of [`run_singleton`](Self::run_singleton). A panic outside a job,
+    /// such as in its `Drop` or in the `Display` of its error, stops the node, because the job of
+    /// that partition would not run again.
     ///
     /// # Cancel safety
     /// Dropping the future drops all jobs at the point that they have reached.
@@ -132,7 +137,7 @@ impl ClusterKit {
     fn warn_of_expiry(&self, partition: PartitionId, warned_at: &Mutex<Option<Instant>>) {
         let mut warned_at = warned_at.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = warned_at.is_none_or(|at| self.now() >= at + WARN_INTERVAL);
-        // A node that stops ends its lease itself.
+        // A stopping node ends its lease on purpose, so that needs no warning.
         if is_due && !self.inner.local.stopping.is_cancelled() {
             *warned_at = Some(self.now());
             tracing::warn!(

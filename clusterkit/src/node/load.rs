@@ -1,4 +1,5 @@
-//! [`Load`]: what an application adds to the measurements of its node, and [`Call`], which measures one request.
+//! [`Load`]: what an application adds to the measurements of its node, and [`Call`], which measures
+//! one request.
 //!
 //! `telemetry/meter.rs` has the counters.
 
@@ -14,8 +15,8 @@ use crate::telemetry::meter::Counters;
 
 /// Reports load and sizes that only the application knows. Returned by [`ClusterKit::load`].
 ///
-/// Requests, errors, time and latency under [`guard`](ClusterKit::guard) are measured without it. No method waits, and
-/// none sends anything: the leader collects the figures.
+/// Requests, errors, time and latency under [`guard`](ClusterKit::guard) are measured without it.
+/// No method waits, and none sends anything: the leader collects the figures.
 #[derive(Clone, Copy, Debug)]
 pub struct Load<'a>(&'a ClusterKit);
 
@@ -28,16 +29,17 @@ impl ClusterKit {
 }
 
 impl Load<'_> {
-    /// Adds `units` to the load of `partition`: tokens, rows, bytes or whatever costs the application most. The balancer
-    /// uses them with [`LoadMeasure::Units`](crate::load::LoadMeasure::Units).
+    /// Adds `units` to the load of `partition`: tokens, rows, bytes or whatever costs the
+    /// application most. The balancer uses them with
+    /// [`LoadMeasure::Units`](crate::load::LoadMeasure::Units).
     pub fn add(self, partition: PartitionId, units: u64) {
         if let Some(counters) = self.0.inner.balancer.meter.of(partition) {
             counters.units.fetch_add(units, Relaxed);
         }
     }
 
-    /// Adds `units`, which may be 0, to the partition of `key`, and counts one use of the key in the search for hot keys.
-    /// `OwnerLayer` counts its keys itself.
+    /// Adds `units`, which may be 0, to the partition of `key`, and counts one use of the key in
+    /// the search for hot keys. `OwnerLayer` counts its keys itself.
     pub fn add_key(self, key: &[u8], units: u64) {
         let partition = self.0.partition(key);
         self.add(partition, units);
@@ -49,7 +51,8 @@ impl Load<'_> {
         self.0.inner.balancer.meter.add_key(partition, key);
     }
 
-    /// Sets the size of this node's replica of `partition`. It is forgotten when the replica leaves the node.
+    /// Sets the size of this node's replica of `partition`. It is forgotten when the replica leaves
+    /// the node.
     pub fn set_size(self, partition: PartitionId, bytes: u64) {
         self.0
             .inner
@@ -60,8 +63,8 @@ impl Load<'_> {
             .insert(partition, bytes);
     }
 
-    /// Sets how many bytes of replicas this node can hold. From 90 % of that, it gets no replica that another node has
-    /// room for.
+    /// Sets how many bytes of replicas this node can hold. Once the node has used 90 % of that
+    /// capacity, it gets no replica that another node has room for.
     pub fn set_capacity(self, bytes: u64) {
         self.0.inner.balancer.meter.stored().capacity = Some(bytes);
     }
@@ -72,7 +75,8 @@ impl Load<'_> {
         self.0.inner.settings.load.interval
     }
 
-    /// Counts the further `calls` of a batch that was counted as one request, or as one read on any replica.
+    /// Counts the remaining `calls` of a batch that has so far been counted only once: as a
+    /// request, or, if `is_on_any_replica` is set, as a read that any replica can serve.
     #[doc(hidden)] // for clusterkit-replica
     pub fn add_batched(self, partition: PartitionId, calls: usize, is_on_any_replica: bool) {
         if let Some(counters) = self
@@ -92,7 +96,8 @@ impl Load<'_> {
         }
     }
 
-    /// Counts a read that any replica can serve and that has taken `latency`, unless it is part of guarded work.
+    /// Counts a read that any replica can serve and that has taken `latency`, unless it is part of
+    /// guarded work.
     pub fn add_read(self, partition: PartitionId, latency: Duration, is_error: bool) {
         let inner = &self.0.inner;
         let is_outermost = |_: &_| !inner.ownership.is_within_work(partition);
@@ -104,20 +109,23 @@ impl Load<'_> {
     }
 }
 
-/// Measures a piece of guarded work. If it is dropped before [`Self::succeed`], a request counts as an error.
+/// Measures a piece of guarded work. If it is dropped before [`Self::succeed`], a request counts as
+/// an error.
 pub(super) struct Call<'a> {
     node: &'a Inner,
-    /// `None` for work within other work, which is measured already.
+    /// `None` for work that is nested in other work, because the outer work is already measured.
     counters: Option<&'a Counters>,
     /// When the request arrived. `None` for a job.
     begun_at: Option<Instant>,
-    /// For how many calls its time stands.
+    /// The number of calls that the time of this call represents, because only a sample of the
+    /// calls is timed. 0 if this call is not timed.
     weight: u64,
     has_succeeded: bool,
 }
 
 impl<'a> Call<'a> {
-    /// Begins to measure a job, or a request that arrived at `begun_at`. Without a partition, it measures nothing.
+    /// Begins to measure a job, or a request that arrived at `begun_at`. Without a partition, it
+    /// measures nothing.
     pub(super) fn begin(
         node: &'a Inner,
         partition: Option<PartitionId>,

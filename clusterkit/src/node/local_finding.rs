@@ -1,4 +1,5 @@
-//! [`LocalFinding`]: a problem that another crate of ClusterKit reports. `report.rs` puts it into the status.
+//! [`LocalFinding`]: a problem that another crate of ClusterKit reports. `report.rs` puts it into
+//! the status.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,8 +14,8 @@ use clusterkit_core::notice::Notice;
 pub enum LocalFinding {
     /// Something waits, keeps failing or is set up wrongly.
     Notice(Notice),
-    /// One failed attempt. The status shows the notice while such failures go on, so the source
-    /// reports each of them, and need not withdraw it.
+    /// One failed attempt. The status shows the notice for as long as such failures continue, so
+    /// the source reports each failure, and need not withdraw the notice.
     FailedAttempt {
         /// What has failed.
         notice: Notice,
@@ -23,7 +24,7 @@ pub enum LocalFinding {
     },
     /// A danger to the data. If it needs an acknowledgement, only an operator can end it.
     Alarm {
-        /// A node has one alarm of each kind.
+        /// The kind of the alarm. A node has at most one alarm of each kind.
         kind: AlarmKind,
         /// A description that names the nodes or partitions.
         text: String,

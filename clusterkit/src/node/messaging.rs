@@ -9,8 +9,9 @@ use crate::node::ClusterKit;
 use crate::peers::messenger::RpcError;
 
 impl ClusterKit {
-    /// Sends `message` to the member `to`, where the application has set an [`Answerer`](crate::options::Answerer) for
-    /// `protocol`. Waits for the response, with the timeout `limit`.
+    /// Sends `message` to the member `to`, where the application has set an
+    /// [`Answerer`](crate::options::Answerer) for `protocol`. Waits for the response, with the
+    /// timeout `limit`.
     ///
     /// # Errors
     /// [`RpcError`], which says whether the message may have been delivered.

@@ -1,7 +1,7 @@
 //! The running embedded node: [`ClusterKit`].
 //!
-//! A thin handle over `inner.rs`: lookups read one snapshot, and changes are proposed to Raft. Further methods
-//! are in this folder, and in `admin/`, `service/` and `lifecycle/`.
+//! A thin handle over `inner.rs`: lookups read one snapshot, and changes are proposed to Raft.
+//! Further methods are in this folder, and in `admin/`, `service/` and `lifecycle/`.
 
 pub(crate) mod delegation;
 pub(crate) mod handle;
@@ -70,11 +70,12 @@ pub(crate) struct Running {
     pub(crate) loops: Vec<Task<()>>,
 }
 
-/// The parts of a node that end with its last handle.
+/// The parts of a node that are dropped together with its last handle.
 pub(crate) struct Life {
     pub(crate) inner: Arc<Inner>,
     pub(crate) running: Mutex<Option<Running>>,
-    /// The stop of the node, once it has begun. Every clone of the handle can wait for it.
+    /// The future of the node's shutdown, once that has begun. Every clone of the handle can wait
+    /// for it.
     pub(crate) stopping: OnceLock<Stopping>,
     pub(crate) _runtime: OwnRuntime,
 }
@@ -89,7 +90,8 @@ pub struct Located {
     pub partition: PartitionId,
     /// The node that serves writes.
     pub primary: Arc<Node>,
-    /// The replicas, in order of preference. Writes must reach more nodes: see [`ClusterKit::write_set`].
+    /// The replicas, in order of preference. Writes must reach more nodes: see
+    /// [`ClusterKit::write_set`].
     pub replicas: Vec<Arc<Node>>,
     /// The partition's epoch, for use as a fencing token.
     pub epoch: Epoch,
@@ -135,22 +137,25 @@ impl fmt::Debug for ClusterKit {
 }
 
 impl ClusterKit {
-    /// Returns whether the cluster is secured: connections to its port are encrypted, and callers are authenticated.
+    /// Returns whether the cluster is secured: connections to its port are encrypted, and callers
+    /// are authenticated.
     #[must_use]
     pub fn is_secured(&self) -> bool {
         self.inner.security.credentials.is_some()
     }
 
     /// Returns the token with which other nodes can join this secured cluster: see
-    /// [`Options::join_with`](crate::Options::join_with). It is also in the file `join-token` in the data directory. A
-    /// token that the cluster has generated expires after one day; [`Admin::create_token`](crate::admin::Admin::create_token)
-    /// creates another. Returns `None` if the token is no longer valid, or if the cluster is not secured.
+    /// [`Options::join_with`](crate::Options::join_with). It is also in the file `join-token` in
+    /// the data directory. A token that the cluster has generated expires after one day;
+    /// [`Admin::create_token`](crate::admin::Admin::create_token) creates another. Returns `None`
+    /// if the token is no longer valid, or if the cluster is not secured.
     #[must_use]
     pub fn join_token(&self) -> Option<Token> {
         self.inner.security.credentials.as_ref()?.join_token()
     }
 
-    /// Returns the current snapshot of the topology. Use one snapshot where several lookups must be consistent.
+    /// Returns the current snapshot of the topology. Use one snapshot where several lookups must be
+    /// consistent.
     #[must_use]
     pub fn topology(&self) -> Arc<Topology> {
         let control = self.inner.raft.control();
@@ -196,8 +201,9 @@ impl ClusterKit {
 
     /// Returns the replicas of `partition`, in order of preference.
     ///
-    /// **Do not replicate writes to this list: use [`write_set`](Self::write_set).** It lacks the nodes that are still
-    /// copying the partition. They would miss these writes, and lose them for good when they become primary.
+    /// **Do not replicate writes to this list: use [`write_set`](Self::write_set).** This list
+    /// lacks the nodes that are still copying the partition. Those nodes would miss the writes,
+    /// which would be permanently lost when one of them becomes primary.
     #[must_use]
     pub fn replicas(&self, partition: PartitionId) -> Vec<Arc<Node>> {
         let topology = self.topology();
@@ -205,11 +211,11 @@ impl ClusterKit {
         topology.replicas(partition).filter_map(shared).collect()
     }
 
-    /// Returns every node that a write of `partition` must reach, the primary first: the members that are up, and the
-    /// nodes that are copying the partition.
+    /// Returns every node that a write of `partition` must reach, the primary first: the members
+    /// that are up, and the nodes that are copying the partition.
     ///
-    /// Call it for each write, *after* storing the write on the primary. The manual's page "Your own replication" has the whole
-    /// protocol.
+    /// Call it for each write, *after* storing the write on the primary. The manual's page "Your
+    /// own replication" has the whole protocol.
     #[must_use]
     pub fn write_set(&self, partition: PartitionId) -> Vec<Arc<Node>> {
         let topology = self.topology();
@@ -218,7 +224,8 @@ impl ClusterKit {
     }
 
     /// Returns how many in-sync replicas a write to `partition` needs: the cluster's
-    /// [`min_in_sync`](crate::Options::min_in_sync), or all members of the partition if it has fewer.
+    /// [`min_in_sync`](crate::Options::min_in_sync), or all members of the partition if it has
+    /// fewer.
     #[must_use]
     pub fn min_in_sync(&self, partition: PartitionId) -> usize {
         let state = &self.view().state;
@@ -227,8 +234,8 @@ impl ClusterKit {
             .map_or(1, |record| state.replicas_needed(record).max(1))
     }
 
-    /// Returns the cluster's setting [`ack`](crate::Options::ack): whether a replicated write waits for all in-sync
-    /// replicas or for a majority.
+    /// Returns the cluster's setting [`ack`](crate::Options::ack): whether a replicated write waits
+    /// for all in-sync replicas or for a majority.
     #[must_use]
     pub fn ack_mode(&self) -> AckMode {
         self.view().state.ack_mode()
@@ -299,13 +306,14 @@ impl ClusterKit {
         self.topology().is_replica(partition)
     }
 
-    /// Reports that this node's replicas of `partitions` are damaged or lost. The cluster stops using them: in-sync
-    /// replicas on other nodes take over where this node was primary, and the application is told to copy these
-    /// partitions again. If no other node has an in-sync replica, the event [`PartitionLost`](crate::event::PartitionLost)
-    /// follows. Does nothing for partitions that are not on this node.
+    /// Reports that this node's replicas of `partitions` are damaged or lost. The cluster stops
+    /// using them: in-sync replicas on other nodes take over where this node was primary, and the
+    /// application is told to copy these partitions again. If no other node has an in-sync replica,
+    /// the event [`PartitionLost`](crate::event::PartitionLost) follows. Does nothing for
+    /// partitions that are not on this node.
     ///
-    /// From this call on, this node gets no ownership token for these partitions until another node is primary. The
-    /// application must not serve their data to other nodes either.
+    /// From this call on, this node gets no ownership token for these partitions until another node
+    /// is primary. The application must not serve their data to other nodes either.
     ///
     /// If the whole store is lost, see [`ProgramStore`](crate::options::ProgramStore).
     ///
@@ -329,14 +337,15 @@ impl ClusterKit {
         Ok(())
     }
 
-    /// Reports replicas that this node cannot reach, each with the epoch in which this node is the primary of the
-    /// partition. The cluster removes them from the in-sync replica set (ISR), and tells their nodes to catch up. From
-    /// then on, the application may acknowledge writes without them.
+    /// Reports replicas that this node cannot reach, each with the epoch in which this node is the
+    /// primary of the partition. The cluster removes them from the in-sync replica set (ISR), and
+    /// tells their nodes to catch up. From then on, the application may acknowledge writes without
+    /// them.
     ///
-    /// The topology shows which replicas are in sync. A report for an earlier epoch is ignored. A replica that is
-    /// needed for [`min_in_sync`](crate::Options::min_in_sync) stays in sync, and the status names the broken link. Repeat the
-    /// report while the link is broken. After 3 s, a replica of the partition on a node that is down is replaced
-    /// without the repair delay.
+    /// The topology shows which replicas are in sync. A report for an earlier epoch is ignored. A
+    /// replica that is needed for [`min_in_sync`](crate::Options::min_in_sync) stays in sync, and
+    /// the status names the broken link. Repeat the report while the link is broken. After 3 s, a
+    /// replica of the partition on a node that is down is replaced without the repair delay.
     ///
     /// # Errors
     /// [`NodeError::Propose`] when Raft is unavailable: call it again.
@@ -352,12 +361,14 @@ impl ClusterKit {
         Ok(())
     }
 
-    /// Declares that the application neither acknowledges nor exposes a write while fewer members of its partition are
-    /// in sync than [`min_in_sync`](crate::Options::min_in_sync). `clusterkit-replica` does so by itself.
+    /// Declares that the application neither acknowledges nor exposes a write while fewer members
+    /// of its partition are in sync than [`min_in_sync`](crate::Options::min_in_sync).
+    /// `clusterkit-replica` does so by itself.
     ///
-    /// A replica whose failure takes a partition below that minimum then has every acknowledged write. If the remaining
-    /// replicas lose their data, it takes over without a [`PartitionLost`](crate::event::PartitionLost). The status reports
-    /// partitions below the minimum as unavailable. The declaration holds for the whole cluster, and cannot be
+    /// If the failure of a replica takes a partition below that minimum, the failed replica is then
+    /// known to have every acknowledged write. If the remaining replicas lose their data, it takes
+    /// over without a [`PartitionLost`](crate::event::PartitionLost). The status reports partitions
+    /// below the minimum as unavailable. The declaration holds for the whole cluster, and cannot be
     /// withdrawn.
     ///
     /// # Errors
@@ -376,13 +387,13 @@ impl ClusterKit {
         Ok(())
     }
 
-    /// Reports that the application's storage cannot complete writes, for example because an fsync hangs. `None` clears
-    /// the fault.
+    /// Reports that the application's storage cannot complete writes, for example because an fsync
+    /// hangs. `None` clears the fault.
     ///
-    /// While the fault lasts, this node is unhealthy and not ready, and shows `reason`, cut to 256 bytes. In-sync
-    /// replicas on other nodes take over its primaries without waiting for running work, and it gives up Raft
-    /// leadership. The call does not block, and needs no disk. It does not change what [`set_health`](Self::set_health)
-    /// has set.
+    /// While the fault lasts, this node is unhealthy and not ready, and shows `reason`, cut to 256
+    /// bytes. In-sync replicas on other nodes take over its primaries without waiting for running
+    /// work, and it gives up Raft leadership. The call does not block, and needs no disk. It does
+    /// not change what [`set_health`](Self::set_health) has set.
     pub fn set_storage_fault(&self, reason: Option<&str>) {
         self.inner.health.send_if_modified(|known| {
             let changed = known.storage_fault.as_deref() != reason;
@@ -440,7 +451,8 @@ impl ClusterKit {
         }
     }
 
-    /// Adds `metrics` to `GET /metrics`: see [`metrics`](crate::metrics). Call it once for each metric.
+    /// Adds `metrics` to `GET /metrics`: see [`metrics`](crate::metrics). Call it once for each
+    /// metric.
     pub fn register_metrics(&self, metrics: impl IntoIterator<Item = Metric>) {
         let registered = self.inner.measured.registered.lock();
         let mut registered = registered.unwrap_or_else(PoisonError::into_inner);
@@ -497,7 +509,8 @@ impl ClusterKit {
         let _ = phase.wait_for(|phase| *phase >= Phase::Left).await;
     }
 
-    /// Returns the time of the cluster: the wall clock of this machine, unless the other nodes disagree with it.
+    /// Returns the time of the cluster: the wall clock of this machine, unless the other nodes
+    /// disagree with it.
     #[must_use]
     pub fn wall(&self) -> UnixMillis {
         self.inner.clock.wall()

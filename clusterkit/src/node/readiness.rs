@@ -1,7 +1,8 @@
-//! Readiness: whether this node can serve what it holds, and whether the cluster is settled.
+//! Readiness: whether this node can serve the partitions that it holds, and whether the cluster is
+//! settled.
 //!
-//! The two are independent: a partition without a primary does not make other nodes unready. `clusterkit-http` serves
-//! both.
+//! The two are independent: a partition without a primary does not make other nodes unready.
+//! `clusterkit-http` has an endpoint for each.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -18,23 +19,25 @@ use crate::member::local::Phase;
 use crate::node::ClusterKit;
 use crate::node::inner::Inner;
 
-/// How long the start of a single node waits until the node is ready. An election, a placement and
-/// the end of the leases of an earlier process take a second or two.
+/// How long the start of a single node waits until the node is ready. The election, the first
+/// placement and the expiry of an earlier process's leases together take a second or two.
 const READY_ALONE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ClusterKit {
-    /// Returns whether this node can serve the partitions that it holds. It is then an active member, the cluster knows
-    /// this process, the application has not reported it as unhealthy, partitions have been placed, and its lease is
-    /// live, which needs a quorum. `GET /ready` returns the same result, and also fails while a restore is unfinished.
+    /// Returns whether this node can serve the partitions that it holds. It is then an active
+    /// member, the cluster knows this process, the application has not reported it as unhealthy,
+    /// partitions have been placed, and its lease is live, which needs a quorum. `GET /ready`
+    /// returns the same result, and also fails while a restore is unfinished.
     ///
-    /// With [`strict_lease(false)`](crate::Options::strict_lease), a node also serves without a quorum, and stays
-    /// ready; `GET /health/detailed` then reports that it is not healthy.
+    /// With [`strict_lease(false)`](crate::Options::strict_lease), a node also serves without a
+    /// quorum, and stays ready; `GET /health/detailed` then reports that it is not healthy.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.inner.unready().is_none()
     }
 
-    /// Returns why this node is not [ready](Self::is_ready), as `GET /v1/ready` does, or `None` if it is ready.
+    /// Returns why this node is not [ready](Self::is_ready), as `GET /v1/ready` does, or `None` if
+    /// it is ready.
     #[must_use]
     pub fn unready_reason(&self) -> Option<String> {
         self.inner.unready()
@@ -61,9 +64,10 @@ impl ClusterKit {
         waited.map_err(|_| timeout_error("the node to become ready", inner.unready(), limit))
     }
 
-    /// Waits until the whole cluster is settled, for at most `limit`: every partition has a primary and as many in-sync
-    /// replicas as the nodes allow, every expected node is up, and no move is running or pending. Includes everything
-    /// that was committed before the call. `GET /v1/settled` returns whether the cluster is settled at the moment.
+    /// Waits until the whole cluster is settled, for at most `limit`: every partition has a primary
+    /// and as many in-sync replicas as the nodes allow, every expected node is up, and no move is
+    /// running or pending. Includes everything that was committed before the call.
+    /// `GET /v1/settled` returns whether the cluster is settled at the moment.
     ///
     /// # Errors
     /// [`NodeError::Timeout`] with the work that was left.
@@ -77,7 +81,7 @@ impl ClusterKit {
             // This node may have been behind the Raft log.
             let control = inner.raft.control();
             while let Err(error) = control.read_barrier().await {
-                // The cluster may elect a leader before the timeout.
+                // Retry, because the cluster may elect a leader before the timeout.
                 if !error.is_retryable() {
                     return Err(error.into());
                 }
@@ -97,7 +101,7 @@ impl ClusterKit {
 }
 
 impl Inner {
-    /// Returns why this node cannot serve what it holds, or `None` when it can.
+    /// Returns why this node cannot serve the partitions that it holds, or `None` when it can.
     pub(crate) fn unready(&self) -> Option<String> {
         let needs_lease = || self.view().state.config().strict_lease;
         let unfit = self
@@ -112,8 +116,9 @@ impl Inner {
         })
     }
 
-    /// Returns which replicas this ready node still waits for since its start. Later moves do not count: a load balancer
-    /// would take all their targets out at once.
+    /// Returns which replicas of this ready node have not caught up since its start. Later moves
+    /// are ignored, because a load balancer would otherwise take all their target nodes out of
+    /// service at once.
     pub(crate) fn unsynced(&self) -> Option<String> {
         let view = self.view();
         let me = self.local.raft_id()?;
@@ -147,13 +152,14 @@ impl Inner {
         }
     }
 
-    /// Returns why this node is not healthy, or `None` when it is. A healthy node is ready and has a lease, even if it
-    /// could serve without a quorum.
+    /// Returns why this node is not healthy, or `None` when it is. A healthy node is ready and has
+    /// a lease, even if it could serve without a quorum.
     pub(crate) fn unhealthy(&self) -> Option<String> {
         self.unfit().or_else(|| self.without_lease())
     }
 
-    /// Returns what the cluster still has to do, or `None` when it is settled as far as this node knows.
+    /// Returns what the cluster still has to do, or `None` when it is settled as far as this node
+    /// knows.
     pub(crate) fn unsettled(&self) -> Option<String> {
         let unknown = self.not_a_member().or_else(|| self.without_lease());
         unknown.or_else(|| unsettled(&self.view().state))

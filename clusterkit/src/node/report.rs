@@ -11,8 +11,8 @@ use crate::node::handle::NodeHandle;
 use crate::node::local_finding::LocalFinding;
 
 impl NodeHandle {
-    /// Shows `findings` in the status, in place of the last findings of `source`. Returns whether
-    /// they differ from those.
+    /// Shows `findings` in the status, in place of the previous findings of `source`. Returns
+    /// whether the findings have changed.
     pub fn report(
         &self,
         source: &'static str,
@@ -23,7 +23,8 @@ impl NodeHandle {
 
     fn replace(&self, source: &'static str, findings: Vec<LocalFinding>) -> bool {
         let inner = &self.node().inner;
-        // Held to the end, so that concurrent reports take effect in the order that is recorded.
+        // The lock is held until the function returns, so that concurrent reports take effect in
+        // the order in which they are recorded.
         let mut reported = inner
             .reported
             .lock()

@@ -1,5 +1,5 @@
-//! What the node tracks about the requests of clients: those that fail, for the status, and those that wait, so that they
-//! leave connection slots for the others.
+//! Tracks the requests of clients. Failed requests are reported in the status. Waiting requests are
+//! limited, so that they leave connection slots for other requests.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -16,14 +16,15 @@ use clusterkit_http::server::ServerLimits;
 use crate::node::ClusterKit;
 use crate::node::inner::Inner;
 
-/// At most so many of the connection slots of an address are kept for requests that do not wait.
+/// The maximum number of an address's connection slots that are reserved for requests that do not
+/// wait.
 const KEPT_SLOTS_MAX: usize = 64;
 
-/// A request whose client gives up sooner does not count as failed.
+/// If a client gives up sooner than this, its request does not count as failed.
 const CLIENT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// A request in progress. It counts as failed if it is dropped after a long wait for the cluster: clients often have a
-/// shorter timeout than the node.
+/// A request in progress. It counts as failed if it is dropped after a long wait for the cluster:
+/// clients often have a shorter timeout than the node.
 #[derive(Debug)]
 pub struct Attempt<'a> {
     node: &'a Inner,
@@ -45,7 +46,8 @@ impl<'a> Attempt<'a> {
         self.obstacle = Some(obstacle.into());
     }
 
-    /// Records that the request has succeeded, or has failed because of its client or the application.
+    /// Records that the request has succeeded, or has failed because of its client or the
+    /// application.
     pub fn end(&mut self) {
         self.obstacle = None;
     }
@@ -75,7 +77,7 @@ impl Drop for Attempt<'_> {
     }
 }
 
-/// Lets one request wait for as long as it exists.
+/// Allows one request to wait for as long as the permit exists.
 #[derive(Debug)]
 pub struct WaitPermit {
     node: ClusterKit,
@@ -83,7 +85,7 @@ pub struct WaitPermit {
 }
 
 impl ClusterKit {
-    /// Admits a request of `caller` that may keep its connection for long.
+    /// Admits a request from `caller` that may hold its connection for a long time.
     ///
     /// # Errors
     /// The text for a response with status 503.

@@ -19,12 +19,13 @@ impl ClusterKit {
     /// partition and epoch are the fencing token for storage that other nodes can reach.
     ///
     /// If this node is the primary, or may be about to become it, but cannot prove it yet, the
-    /// write waits: for two leases and their margins at most (2.1 s with
-    /// [`Profile::Lan`](crate::options::Profile::Lan), 0.3 s with `Fast`, 10.5 s with `Wan`). A new write waits
-    /// likewise while this node hands the partition over; writes in progress may finish first. If
-    /// another node is the primary, the function returns an error at once. The second proof is awaited
-    /// in the same way: a short break in the connection to the leader does not make a write fail.
-    /// Neither does a move that changes only the followers of the partition.
+    /// write waits for at most two leases and their margins (2.1 s with
+    /// [`Profile::Lan`](crate::options::Profile::Lan), 0.3 s with `Fast`, 10.5 s with `Wan`). A new
+    /// write also waits while this node hands the partition over; writes in progress may finish
+    /// first. If another node is the primary, the function returns an error at once. The function
+    /// waits for the second proof in the same way, so a short break in the connection to the leader
+    /// does not make a write fail. Neither does a move that changes only the followers of the
+    /// partition.
     ///
     /// # Errors
     /// [`GuardError::NotOwner`] when `write` was not run. [`GuardError::Lost`] when it was run, but
@@ -66,7 +67,8 @@ impl ClusterKit {
         self.guard_checked(partition, write, |_| false).await
     }
 
-    /// As [`Self::guard`]. The request counts as an error if `is_error` says so of its result.
+    /// Like [`Self::guard`], but counts the request as an error if `is_error` returns true for its
+    /// result.
     pub async fn guard_checked<T>(
         &self,
         partition: PartitionId,
@@ -94,23 +96,24 @@ impl ClusterKit {
         Ok(written)
     }
 
-    /// Runs `job` as the only node that does so: no two nodes run a job of one partition at the same time. The job
+    /// Runs `job` exclusively: no two nodes run a job of one partition at the same time. The job
     /// ends when it returns, or is dropped when this node loses the partition.
     ///
-    /// Before a planned change, the cluster lets the job end: [`Owned::releasing`] tells it that another node waits.
-    /// After [`handover_deadline`](crate::Options::handover_deadline), 10 s by default, the job is dropped. If this
-    /// node is cut off from the others, the job is dropped before another node takes over.
+    /// Before a planned change, the cluster lets the job end: [`Owned::releasing`] tells it that
+    /// another node waits. After [`handover_deadline`](crate::Options::handover_deadline), 10 s by
+    /// default, the job is dropped. If this node is cut off from the others, the job is dropped
+    /// before another node takes over.
     ///
     /// # Errors
-    /// [`GuardError::NotOwner`] when `job` was not run. [`GuardError::Lost`] when it was dropped before its end: the
-    /// new owner should run it again.
+    /// [`GuardError::NotOwner`] when `job` was not run. [`GuardError::Lost`] when it was dropped
+    /// before its end: the new owner should run it again.
     ///
     /// # Cancel safety
     /// Dropping the future drops `job` at the point that it has reached.
     ///
     /// # Limits
-    /// Code that blocks its thread cannot be dropped. If such a job writes to storage that other nodes can reach, it
-    /// must send [`Owned::epoch`] with each write.
+    /// Code that blocks its thread cannot be dropped. If such a job writes to storage that other
+    /// nodes can reach, it must send [`Owned::epoch`] with each write.
     ///
     /// # Examples
     /// ```

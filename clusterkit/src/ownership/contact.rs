@@ -11,11 +11,12 @@ use crate::member::parts::SharedParts;
 use crate::member::raft::RaftHandle;
 use crate::ownership::lease::OwnershipManager;
 
-/// An election interrupts the leases for less than so many of them.
+/// The number of lease periods without contact after which the node checks its contact. An election
+/// interrupts the leases for less time than that.
 const LEASES_WITHOUT_CONTACT: u32 = 3;
 
 pub(crate) struct Contact {
-    /// Whether the last check has reached no quorum.
+    /// Whether the last check failed to reach a quorum.
     has_failed: watch::Sender<bool>,
     clock: Arc<dyn Clock>,
     raft: Arc<RaftHandle>,
@@ -55,8 +56,9 @@ impl Contact {
         self.ownership.last_contact() + self.limit
     }
 
-    /// Checks the contact while the lease is not renewed. A node that reports itself as down gets no lease, but follows the
-    /// log. Never returns.
+    /// Checks the contact with a read barrier while the lease is not being renewed. A missing lease
+    /// alone proves nothing: a node that reports itself as down gets no lease, but still follows
+    /// the log. Never returns.
     pub(crate) async fn check_while_silent(&self) {
         loop {
             let left = self.check_due().saturating_since(self.clock.now());

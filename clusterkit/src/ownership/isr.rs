@@ -1,4 +1,5 @@
-//! What an application reports about in-sync replica sets (ISR): lost replicas and unreachable ones.
+//! What an application reports about in-sync replica sets (ISR): lost replicas and unreachable
+//! ones.
 
 use clusterkit_base::clock::Clock as _;
 use clusterkit_core::command::{Command, Rejected};
@@ -25,12 +26,14 @@ impl OwnershipManager {
         Ok(self.raft.propose(report).await?.index)
     }
 
-    /// Reports that this node's replicas of `partitions` are lost. Returns the log index of the report.
+    /// Reports that this node's replicas of `partitions` are lost. Returns the log index of the
+    /// report.
     pub(crate) async fn report_lost(
         &self,
         partitions: &[PartitionId],
     ) -> Result<LogIndex, NodeError> {
-        // Only the report of delegated partitions has to wait.
+        // Only the report for delegated partitions has to wait for promised deadlines, so the other
+        // partitions are reported separately.
         let (delegated, others): (Vec<_>, Vec<_>) = partitions
             .iter()
             .partition(|partition| self.guards.is_delegated(**partition));
@@ -54,7 +57,8 @@ impl OwnershipManager {
             let copies: Vec<_> = copies.collect();
             let lost = Vec::from_iter(copies.iter().map(|&(id, epoch, _)| (id, epoch)));
             self.member.tell(Input::Lost(lost.clone())).await;
-            // After the report, this wait would hold the fence back, and with it every new owner in the cluster.
+            // Wait before the report. After the report, this wait would hold the fence back, and so
+            // delay every new owner in the cluster.
             self.outlast_promises(&lost).await;
             let report = Command::Lagging {
                 reporter: by,

@@ -1,7 +1,8 @@
 //! The lease of this node, and the ownership tokens made from it.
 //!
-//! Lease requests are piggybacked on heartbeats. `clusterkit_core::lease` has the rules of both sides, and the proof
-//! that two tokens never overlap. A token needs no lock: it is made from the published lease and the applied state.
+//! Lease requests are piggybacked on heartbeats. `clusterkit_core::lease` has the rules of both
+//! sides, and the proof that two tokens never overlap. A token needs no lock: it is made from the
+//! published lease and the applied state.
 
 use std::future::pending;
 use std::pin::pin;
@@ -29,7 +30,8 @@ use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::guards::Guards;
 use crate::rt::runtime::Runtimes;
 
-/// The key under which the data directory keeps the farewell of the last process that left one.
+/// The storage key for the last saved farewell, which is the record that a process has ended its
+/// lease.
 const FAREWELL_KEY: &str = "farewell";
 
 /// Issues the ownership tokens of this node, and tracks the work that runs under them.
@@ -37,7 +39,8 @@ pub(crate) struct OwnershipManager {
     pub(crate) guards: Arc<Guards>,
     /// Whether the application reports this node as down. It then issues no ownership tokens.
     pub(crate) is_down: AtomicBool,
-    /// Whether the lease was ended. The member may not know: its driver stops when the control plane fails.
+    /// Whether the lease was ended. The `Member` may not know this, because its driver stops when
+    /// the control plane fails.
     has_ended: AtomicBool,
     pub(crate) settings: Arc<Settings>,
     pub(super) clock: Arc<ClusterClock>,
@@ -69,8 +72,9 @@ impl OwnershipManager {
         }
     }
 
-    /// Ends the lease: when this function returns, this node no longer issues ownership tokens. Call it before
-    /// the storage is closed: whoever acquires its lock next concludes that this process issues none.
+    /// Ends the lease: when this function returns, this node no longer issues ownership tokens.
+    /// Call it before the storage is closed, because whoever acquires the storage's lock next
+    /// concludes that this process issues no more tokens.
     pub(crate) async fn end_lease(&self) {
         self.has_ended.store(true, Ordering::SeqCst);
         if self.settings.delegates_ownership {
@@ -85,7 +89,8 @@ impl OwnershipManager {
         }
     }
 
-    /// Waits until no other process can act under this lease: it is valid for them until it would expire.
+    /// Waits until no other process can act under this lease. For a process with a delegation, the
+    /// lease stays valid until it would have expired.
     async fn outlast_delegations(&self) {
         let member = self.member.published.load_full();
         let until = member.and_then(|member| member.lease.until());
@@ -95,7 +100,8 @@ impl OwnershipManager {
         let _ = self.runtimes.timeout(left, ended).await;
     }
 
-    /// Waits until each delegation of these lost ownerships is dropped, or the last time that it has promised has passed.
+    /// Waits until each delegation of these lost ownerships is dropped, or the last deadline that
+    /// it has promised has passed.
     pub(crate) async fn outlast_promises(&self, ownerships: &[Ownership]) {
         for ownership in ownerships {
             while let Some(promised) = self.guards.promised(ownership)
@@ -110,7 +116,7 @@ impl OwnershipManager {
         }
     }
 
-    /// Saves for the next process that this one has ended its lease.
+    /// Saves a farewell, which tells the next process that this process has ended its lease.
     pub(crate) fn save_farewell(&self) -> Result<(), StorageError> {
         debug_assert!(self.has_ended.load(Ordering::SeqCst), "end the lease first");
         let member = self.member.published.load();
@@ -126,21 +132,23 @@ impl OwnershipManager {
         }])
     }
 
-    /// Returns the farewell of the last process in this cluster that has left one, or is proven dead. Without one, the
-    /// cluster waits until the lease of that process has expired.
+    /// Returns the farewell of this node's latest process in this cluster that either saved a
+    /// farewell or is proven dead. Without a farewell, the cluster waits until the lease of the
+    /// earlier process has expired.
     pub(crate) fn load_farewell(&self) -> Option<Farewell> {
         let saved = self.saved_farewell();
         let dead = self.dead_predecessor().map(|incarnation| Farewell {
             incarnation,
-            // A fence stays true, whichever process has received it.
+            // A fence stays valid, whichever process has received it.
             fence: saved.map_or(Epoch(0), |farewell| farewell.fence),
         });
         let known = saved.into_iter().chain(dead);
         known.max_by_key(|farewell| farewell.incarnation)
     }
 
-    /// Returns the identity of the lock that this process holds on its data directory. A storage of the application
-    /// proves nothing: it may be shared or closed early.
+    /// Returns the identity of the lock that this process holds on its data directory. Returns
+    /// `None` for a storage that the application supplied, whose lock proves nothing: that storage
+    /// may be shared or closed early.
     pub(crate) fn directory_lock(&self) -> Option<LockId> {
         let lock = self.local.storage.lock_id();
         lock.filter(|_| self.settings.storage.is_none())
@@ -175,15 +183,16 @@ impl OwnershipManager {
         lease.clock(self.clock.now(), self.clock.system.wall())
     }
 
-    /// Returns when this node was last in contact with the cluster: when it sent the heartbeat for which it got its
-    /// last lease.
+    /// Returns when this node was last in contact with the cluster: when it sent the heartbeat for
+    /// which it got its last lease.
     pub(crate) fn last_contact(&self) -> Instant {
         let member = self.member.published.load();
         let renewed_at = member.as_ref().and_then(|member| member.lease.renewed_at());
         renewed_at.unwrap_or(self.local.started)
     }
 
-    /// Returns whether this process has ever had a lease. Its state then includes all that came before its start.
+    /// Returns whether this process has ever had a lease. If so, its state includes everything that
+    /// was committed before its start.
     pub(crate) fn has_had_lease(&self) -> bool {
         let member = self.member.published.load();
         member
@@ -191,12 +200,13 @@ impl OwnershipManager {
             .is_some_and(|member| member.lease.renewed_at().is_some())
     }
 
-    /// Proves something from the lease and the applied state, without a lock.
+    /// Runs `proof` on the current lease and the applied state, without taking a lock.
     pub(crate) fn prove<T>(
         &self,
         proof: impl Fn(&LeaseView, &ClusterState, Instant) -> Result<T, NoToken>,
     ) -> Result<T, NoToken> {
-        // An owner stamps and expires data, so it must have compared its clock.
+        // An owner timestamps and expires data, so its clock must have been compared with those of
+        // the other members.
         if self.is_down.load(Ordering::SeqCst)
             || !self.clock.is_checked()
             || self.local.is_in_second_cluster()
@@ -206,8 +216,9 @@ impl OwnershipManager {
         loop {
             let member = self.member.published.load();
             let view = self.raft.view();
-            // Both must be current at one moment: with a newer lease, an older state could name this node as
-            // the primary of a partition that it has released.
+            // The lease and the state must be current at the same moment. Combined with a newer
+            // lease, an older state could name this node as the primary of a partition that it has
+            // released.
             if member.as_ref().map(Arc::as_ptr)
                 != self.member.published.load().as_ref().map(Arc::as_ptr)
             {
@@ -216,7 +227,8 @@ impl OwnershipManager {
             let member = member.as_ref().ok_or(NoToken::LeaseExpired)?;
             planted!(CheckTokenBeforeRead =>
                 return proof(&member.lease, &view.state, self.last_contact()));
-            // The clock last: the lease must be live after everything was read.
+            // Read the clock last, because the lease must still be live after everything else was
+            // read.
             let now = self.lease_clock(&member.lease);
             let proven = proof(&member.lease, &view.state, now)?;
             let has_ended = self.has_ended.load(Ordering::SeqCst);
@@ -233,20 +245,22 @@ impl OwnershipManager {
         self.prove(|lease, state, now| lease.token(state, partition, now))
     }
 
-    /// Returns the token of `partition` for new work. Waits for it if this node is the primary, or may
-    /// become the primary because the partition has none.
+    /// Returns the token of `partition` for new work. Waits for it if this node is the primary, or
+    /// may become the primary because the partition has none.
     pub(crate) async fn await_ownership(
         &self,
         partition: PartitionId,
     ) -> Result<OwnershipToken, NoToken> {
         let try_token = |view: &View| self.ownership_of_new_work(view, partition);
-        // A node that stops waits for guarded writes, so they must not wait for a token.
+        // A stopping node waits for its guarded writes, so those writes must stop waiting for a
+        // token.
         let stopping = self.local.stopping.cancelled();
         self.await_token(partition, try_token, stopping).await
     }
 
-    /// Returns a newer token for work that began with `token`. If the lease has expired and this node is still the
-    /// primary, waits for the next grant: it proves that no other node was the primary in between.
+    /// Returns a newer token for work that began with `token`. If the lease has expired and this
+    /// node is still the primary, waits for the next grant: it proves that no other node was the
+    /// primary in between.
     pub(crate) async fn await_renewal(
         &self,
         token: &OwnershipToken,
@@ -327,8 +341,8 @@ impl OwnershipManager {
     }
 
     /// Returns a newer token of the ownership that `token` proves. A later ownership has a later
-    /// epoch, and a process with a live lease has applied every epoch for which others got tokens.
-    /// So if the epoch is the same, no other node was the primary in between.
+    /// epoch, and a process with a live lease has applied every epoch for which other nodes got
+    /// tokens. So if the epoch is the same, no other node was the primary in between.
     pub(crate) fn renew_ownership(
         &self,
         token: &OwnershipToken,

@@ -1,6 +1,7 @@
 //! Work that only the owner of a partition does: guarded writes, and jobs that must not run twice.
 //!
-//! `node/work.rs` runs it. `rt/guards.rs` counts it, so that another node takes over only after it has ended.
+//! `node/work.rs` runs the work. `rt/guards.rs` tracks it, so that another node takes over only
+//! after the work has ended.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,11 +19,12 @@ use crate::rt::guards::Running;
 const MARGIN: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
-    /// The work whose code runs now: on which node, and its token.
+    /// The work whose code is running now: the number of its node, and its token.
     static OUTER: (usize, OwnershipToken);
 }
 
-/// The ownership of a partition, for a job under [`ClusterKit::run_while_owned`](crate::ClusterKit::run_while_owned).
+/// The ownership of a partition, for a job under
+/// [`ClusterKit::run_while_owned`](crate::ClusterKit::run_while_owned).
 #[derive(Clone)]
 pub struct Owned {
     ownership: Arc<OwnershipManager>,
@@ -52,15 +54,15 @@ impl Owned {
         self.token.partition()
     }
 
-    /// Returns the epoch of the ownership. Send it with the partition to storage that other nodes can reach: the
-    /// storage can then refuse writes of earlier owners.
+    /// Returns the epoch of the ownership. Send it with the partition to storage that other nodes
+    /// can reach: the storage can then refuse writes of earlier owners.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.token.epoch()
     }
 
-    /// Returns whether another node is waiting to take over the partition, or this node is shutting down. A
-    /// long-running job should then return soon.
+    /// Returns whether another node is waiting to take over the partition, or this node is shutting
+    /// down. A long-running job should then return soon.
     #[must_use]
     pub fn is_releasing(&self) -> bool {
         let view = self.ownership.raft.view();
@@ -78,7 +80,8 @@ impl Owned {
         while view.state.handover(self.partition()).is_none() {
             tokio::select! {
                 newer = control.changed_for(view.version, None) => view = newer,
-                // Perhaps no other node can take over, and nothing changes.
+                // If no other node can take over, the view never changes, so watch for the shutdown
+                // too.
                 () = self.ownership.local.stopping.cancelled() => return,
             }
         }
@@ -95,7 +98,7 @@ impl OwnershipManager {
         OUTER.scope((self.number(), token), work)
     }
 
-    /// Distinguishes the nodes of a process.
+    /// Returns a number that distinguishes this node from other nodes in the same process.
     fn number(&self) -> usize {
         std::ptr::from_ref(self).addr()
     }
@@ -112,14 +115,16 @@ impl OwnershipManager {
 
     /// Waits for the ownership of `partition`, and counts work under it as running.
     ///
-    /// Work within other work of the same partition belongs to that one. During a handover it must not wait for a new
-    /// ownership, because the handover waits for the outer work.
+    /// Work that is nested in other work on the same partition belongs to the outer work. During a
+    /// handover, the nested work must not wait for a new ownership, because the handover waits for
+    /// the outer work.
     pub(crate) async fn begin_work(
         &self,
         partition: PartitionId,
     ) -> Result<(OwnershipToken, Option<Running<'_>>), GuardError> {
         if let Some(outer) = self.outer(partition) {
-            // If the lease expires in between, a guarded write may continue, and a job is dropped before its next poll.
+            // If the lease expires in between, a guarded write may continue, and a job is dropped
+            // before its next poll.
             let token = self.await_renewal(&outer).await;
             return Ok((token.map_err(GuardError::NotOwner)?, None));
         }
@@ -127,7 +132,8 @@ impl OwnershipManager {
             let token = self.await_ownership(partition).await;
             let token = token.map_err(GuardError::NotOwner)?;
             let running = self.guards.begin(&token).map_err(GuardError::NotOwner)?;
-            // Only now does the cluster wait for this work. A handover that began before has not seen it.
+            // The cluster waits for this work only from now on. A handover that began earlier has
+            // not seen the work, so check again.
             let is_waited_for = self.raft.view().state.handover(partition).is_none();
             if is_waited_for && self.renew_ownership(&token).is_ok() {
                 return Ok((token, Some(running)));
@@ -167,7 +173,7 @@ impl OwnershipManager {
                     Ok(()) = member.changed() => {}
                 }
             };
-            // Check again after a timeout as after a change.
+            // The loop checks again after a timeout, just as after a change.
             let _ = self.runtimes.timeout(left, changed).await;
         }
     }

@@ -1,5 +1,6 @@
-//! [`ClockCheck`]: the task that compares the wall clock of this node with those of the other members. `rt/cluster_clock.rs` decides
-//! whose time is valid. The same messages carry the [`Periods`].
+//! [`ClockCheck`]: the task that compares the wall clock of this node with those of the other
+//! members. `rt/cluster_clock.rs` decides whose time is valid. The same messages carry the
+//! [`Periods`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,22 +35,25 @@ use crate::rt::cluster_clock::{Offset, Reading, is_guess, vote};
 /// The name under which members exchange these messages. The request is the sender's [`Periods`].
 pub(crate) const PROTOCOL: &str = "clusterkit-clock-1";
 
-/// How often the node looks for a step of its clock, and compares a clock that is in doubt.
+/// How often the node checks whether its clock has jumped, and compares a clock that is in doubt.
 const TICK: Duration = Duration::from_millis(250);
 
-/// How often it compares a clock that was right, with one member in turn.
+/// How often the node compares a clock that was right at the last check. Each time, it asks the
+/// next member in turn.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// A slower response says too little about the other clock.
+/// A response that takes longer than this says too little about the other node's clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 
-/// How long a node that could only guess the time waits for further members. Those that restart together return within it.
+/// How long a node that could only guess the time waits for further members. Members that restart
+/// together return within this time.
 const GUESS_DELAY: Duration = Duration::from_secs(1);
 
-/// How many members are asked about a clock that is in doubt. One that confirms it is enough.
+/// How many members are asked about a clock that is in doubt. One confirmation is enough.
 const WITNESSES: usize = 4;
 
-/// Once two clocks have disagreed, all members vote, up to so many: machines that share a time source go wrong together.
+/// The maximum number of members that vote on the time. Once two clocks have disagreed, all members
+/// vote up to this limit, because machines that share a time source go wrong together.
 const VOTERS_MAX: usize = 32;
 
 #[derive(Serialize, Deserialize)]
@@ -116,7 +120,7 @@ impl ClockCheck {
         }
     }
 
-    /// Keeps the time of this node that of the cluster. Never returns.
+    /// Keeps the time of this node in agreement with the time of the cluster. Never returns.
     pub(crate) async fn compare_clocks(&self) {
         let clock = &self.cluster_clock;
         let control = self.raft.control();
@@ -155,7 +159,8 @@ impl ClockCheck {
                 continue;
             }
             if !was_checked {
-                // Ownership tokens have waited for this.
+                // Wake the tasks that wait for an ownership token, because no token is issued
+                // before the clock is checked.
                 self.member.changes.send_replace(());
             }
             sleep(TICK).await;
@@ -173,12 +178,14 @@ impl ClockCheck {
         let first = others.partition_point(|node| node.raft_id < me) + turn;
         let first = first.checked_rem(others.len()).unwrap_or(0);
         others.rotate_left(first);
-        // Nodes that have joined together are the most likely to share a time source.
+        // Spread the sample over all members, because nodes that have joined together are the most
+        // likely to share a time source.
         let stride = others.len().div_ceil(VOTERS_MAX).max(1);
         others.into_iter().step_by(stride).collect()
     }
 
-    /// Asks as few of `others` as the doubt requires. Returns their readings, unless they confirm the clock of this machine.
+    /// Asks as few of `others` as necessary, and asks more of them the more the clock is in doubt.
+    /// Returns their readings, or `None` if they confirm the clock of this machine.
     async fn consult(
         &self,
         others: &[Arc<Node>],
@@ -209,7 +216,8 @@ impl ClockCheck {
         self.ask_for_time(others, others.len().div_ceil(2)).await
     }
 
-    /// Asks `others` at the same time. Returns `None` as soon as the `needed` number confirm the clock of this machine.
+    /// Asks `others` concurrently. Returns `None` as soon as `needed` of them confirm the clock of
+    /// this machine.
     async fn ask_for_time(&self, others: &[Arc<Node>], mut needed: usize) -> Option<Readings> {
         let mut requests = FuturesUnordered::new();
         let mut results = Vec::new();
@@ -236,7 +244,8 @@ impl ClockCheck {
         Some(results)
     }
 
-    /// `guess_at` is when this process stops waiting for better readings.
+    /// Decides on the time of the cluster from the readings in `results`. `guess_at` is when this
+    /// process stops waiting for better readings.
     fn vote_on_time(&self, view: &View, results: Readings, guess_at: &mut Option<Instant>) {
         let clock = &self.cluster_clock;
         let is_alone = results.is_empty();
@@ -278,9 +287,10 @@ impl ClockCheck {
         let reply: ClockReply = decode(kind, &reply.ok()?.ok()?).ok()?;
         self.periods
             .record(node.raft_id, reply.periods, &self.raft.view().state);
-        // The process may have been paused, which no timeout prevents.
+        // Measure the time despite the timeout, because a timeout does not prevent a pause of the
+        // process.
         let took = self.clock.now().saturating_since(sent);
-        // Probes time out on a very slow network.
+        // Round trips are taken from this request, because probes time out on a very slow network.
         self.round_trips.record(node.raft_id, took, sent + took);
         self.delays.record_round_trip(node, took);
         let offset = |wall| Offset::of(wall, sent + took / 2);
@@ -295,7 +305,7 @@ impl ClockCheck {
         let Some(error_ms) = self.cluster_clock.error_ms() else {
             return self.alarms.clear(AlarmKind::WrongClock);
         };
-        // Without the exact error, which would change the alarm with every comparison.
+        // The text leaves out the exact error, which would change the alarm with every comparison.
         let side = if error_ms > 0 { "ahead of" } else { "behind" };
         let text = format!(
             "the clock of {} is more than 2 s {side} the other nodes",

@@ -1,7 +1,9 @@
-//! [`Deaths`]: the record by which this process can be proven dead, and the death notices of other nodes.
+//! [`Deaths`]: the record by which this process can be proven dead, and the death notices of other
+//! nodes.
 //!
-//! `clusterkit_core::lease` has the proof. The next process reads the record in `ownership/lease.rs`, and
-//! `clusterkit run` sends its notice. A notice carries the signature of its node, so its sender needs no credentials.
+//! `clusterkit_core::lease` has the proof. The next process reads the record in
+//! `ownership/lease.rs`, and `clusterkit run` sends its notice. A notice carries the signature of
+//! its node, so its sender needs no credentials.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +28,8 @@ use crate::member::raft::RaftHandle;
 use crate::ownership::lease::OwnershipManager;
 use crate::security::manager::SecurityManager;
 
-/// The most members in a record: more than a cluster has voters and standbys.
+/// The maximum number of members in a process record. This is more than the number of voters and
+/// standbys in a cluster.
 const PEERS_MAX: usize = 16;
 
 /// The minimum interval between two updates of the record.
@@ -60,7 +63,8 @@ impl Deaths {
 
     /// Keeps the record of this process in the data directory up to date. Never returns.
     pub(crate) async fn keep_process_record(&self) {
-        // Until the cluster knows this process, the record of the previous one is the useful one.
+        // Until the cluster knows this process, keep the record of the previous process, which is
+        // the useful record.
         let mut phase = self.local.phase.subscribe();
         let _ = phase.wait_for(|phase| *phase >= Phase::Member).await;
         let Some(mut record) = self.process_record() else {
@@ -97,7 +101,8 @@ impl Deaths {
 
     /// Returns the record of this process, or `None` if its death cannot be proven.
     fn process_record(&self) -> Option<ProcessRecord> {
-        // Another process may act under the lease after the death of this one.
+        // A node that delegates ownership has no record, because another process may still act
+        // under the lease after this process has died.
         let lock = self.ownership.directory_lock();
         let lock = lock.filter(|_| !self.settings.delegates_ownership)?;
         let (cluster, node) = self.local.cluster().zip(self.local.raft_id())?;
@@ -110,7 +115,8 @@ impl Deaths {
         Some(ProcessRecord::new(lock, notice))
     }
 
-    /// Returns the HTTP addresses of other live members, with all that lead or may lead next.
+    /// Returns the HTTP addresses of other live members, including all members that are the leader
+    /// or may become the next leader.
     fn possible_leaders(&self, view: &View) -> Vec<String> {
         let stats = self.raft.control().stats();
         let me = self.local.raft_id();
@@ -131,7 +137,8 @@ impl Deaths {
         others.into_iter().map(address).collect()
     }
 
-    /// Passes `notice` to the member, if it is about the current process of a node, and that node has signed it.
+    /// Passes `notice` to the member, if it is about the current process of a node, and that node
+    /// has signed it.
     pub(crate) fn handle_notice(&self, notice: &DeathNotice) -> Result<(), Problem> {
         let not_ready = || Problem::new(ProblemCode::NotReady, "this node cannot take the notice");
         let view = self.raft.try_control().ok_or_else(not_ready)?.view();
@@ -147,7 +154,8 @@ impl Deaths {
                 && is_authentic(node)
         });
         let Some(node) = node else {
-            // One response for all cases: an unauthenticated caller learns nothing about the members.
+            // One response for all cases: an unauthenticated caller learns nothing about the
+            // members.
             let message = "the notice is not from the current process of a member of this cluster";
             return Err(Problem::new(ProblemCode::PeerRefused, message));
         };
@@ -161,7 +169,7 @@ impl Deaths {
     }
 }
 
-/// Replaces the record. It needs no fsync, because it proves nothing after a reboot.
+/// Replaces the record. The record needs no fsync, because it proves nothing after a reboot.
 fn save(directory: &dyn Directory, record: &ProcessRecord) -> io::Result<()> {
     let new = format!("{}.new", ProcessRecord::FILE);
     let content = serde_json::to_vec(record)?;

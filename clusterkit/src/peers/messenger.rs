@@ -1,7 +1,8 @@
-//! [`Messenger`]: request/response messaging between the application's instances, over the connections of the cluster.
+//! [`Messenger`]: request/response messaging between the application's instances, over the
+//! connections of the cluster.
 //!
-//! The application needs no port and no connections of its own, and only members can send. The receiving side is in
-//! `service/peer_handler.rs`.
+//! The application needs no port and no connections of its own, and only members can send. The
+//! receiving side is in `service/peer_handler.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;

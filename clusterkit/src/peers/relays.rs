@@ -1,10 +1,12 @@
-//! [`Relays`]: finds relays around broken links, and sends messages through them. Forwarding, replication and the messages
-//! of the agent share these routes.
+//! [`Relays`]: finds relays around broken links, and sends messages through them. Forwarding,
+//! replication and the messages of the agent share these routes.
 //!
-//! Both ends of such a link stay up as long as the leader reaches them, so a path exists. A request that fails or is slow
-//! starts a search for one. The direct link is preferred, and probed until it works again.
+//! Both ends of a broken link stay up as long as the leader reaches them, so a path between them
+//! exists. A request that fails or is slow starts a search for a relay. The direct link is
+//! preferred, and is probed until it works again.
 //!
-//! The target trusts the relay about who the sender is, so each [`Answerer`](crate::options::Answerer) says whether it accepts that.
+//! The target has to trust the relay about who the sender is, so each
+//! [`Answerer`](crate::options::Answerer) declares whether it accepts relayed messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,16 +58,16 @@ const SHOWN_MAX: usize = 4;
 #[derive(Serialize, Deserialize)]
 pub(crate) enum RelayRequest {
     Ping,
-    /// Asks whether the receiver reaches this member.
+    /// Asks whether the receiver can reach the given member.
     Probe(RaftId),
-    /// To the relay, which responds with an [`Outcome`].
+    /// Sent to the relay, which responds with an [`Outcome`].
     Relay {
         to: RaftId,
         protocol: String,
         message: Bytes,
         timeout: Duration,
     },
-    /// From the relay to the target.
+    /// Sent by the relay to the target.
     Relayed {
         from: RaftId,
         protocol: String,
@@ -73,7 +75,8 @@ pub(crate) enum RelayRequest {
     },
 }
 
-/// The result of the second hop. As an error of the first one, it would not tell whether the message was delivered.
+/// The result of the second hop, from the relay to the target. If a failure were returned as an
+/// error of the first hop, the sender could not tell whether the message was delivered.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Outcome {
     Answered(Bytes),
@@ -87,7 +90,8 @@ struct Route {
     since: UnixMillis,
 }
 
-/// The third member through which this node reaches another one while their link is broken.
+/// Tracks the relays: the third members through which this node reaches other members while the
+/// direct links are broken.
 pub(crate) struct Relays {
     /// The route to each member that is not reached directly.
     routes: watch::Sender<BTreeMap<RaftId, Route>>,
@@ -125,12 +129,14 @@ impl Relays {
             .send_if_modified(|suspected| suspected.insert(member));
     }
 
-    /// Runs beside a request to `to` over `relay`. Completes when that route has proven broken, and another one works.
+    /// Runs concurrently with a request to `to` over `relay`. Completes when that route has proven
+    /// broken, and another route works.
     pub(crate) async fn bypassed(&self, to: RaftId, relay: Option<RaftId>) {
         sleep(SUSPECT_AFTER).await;
         self.suspect(to);
         let mut routes = self.routes.subscribe();
-        // A relay keeps working when the direct link is repaired. The sender lives as long as `self`.
+        // A relay keeps working when the direct link is repaired, so only a different relay ends
+        // this wait. The sender lives as long as `self`.
         drop(
             routes
                 .wait_for(|routes| {
@@ -198,7 +204,7 @@ impl Relays {
         }
     }
 
-    /// Passes `request` on to the member `to`.
+    /// Forwards `request` to the member `to`.
     pub(crate) async fn relay(
         &self,
         to: RaftId,
@@ -227,12 +233,12 @@ impl Relays {
         };
         let peer = PeerAddress::member(to, node.peer_address());
         let ping = write_message(me, PROTOCOL, &encode(KIND, &RelayRequest::Ping));
-        // A refusal shows that the link works too.
+        // A refusal also shows that the link works.
         let response = timeout(PROBE_TIMEOUT, self.transport.send(&peer, KIND, ping)).await;
         matches!(response, Ok(Ok(_) | Err(TransportError::Refused { .. })))
     }
 
-    /// Probes the suspected routes, and those through relays. Never returns.
+    /// Probes the suspected routes, and the routes that go through relays. Never returns.
     pub(crate) async fn maintain_routes(&self) {
         for round in 0..usize::MAX {
             drop(

@@ -1,5 +1,7 @@
-//! [`SlowNodes`]: the tasks and messages that find a slow node: reports to the leader, its rounds of probes, and the measurements for that.
-//! `clusterkit_core::slowness` decides, and `member/delays.rs` collects what `clusterkit-replica` measures.
+//! [`SlowNodes`]: the tasks and messages that detect a slow node. Nodes report delays to the
+//! leader, which runs rounds of probes, in which nodes take measurements.
+//! `clusterkit_core::slowness` makes the decisions, and `member/delays.rs` collects what
+//! `clusterkit-replica` measures.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -44,17 +46,20 @@ const INCIDENT: Duration = Duration::from_millis(100);
 /// The pause after a report.
 const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
-/// An incident is worth a report only if another one came so recently.
+/// An incident is reported only if the previous incident was at most this long ago.
 const REPEATED_WITHIN: Duration = Duration::from_secs(30);
 
-/// The pause between two pings to one peer, and their timeout, which allows for two retransmissions.
+/// The pause between two pings to one peer, and their timeout, which allows for two
+/// retransmissions.
 const PING_PAUSE: Duration = Duration::from_millis(20);
 const PING_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// The pause before each measurement of a distance, so that a large cluster does not open all connections at once.
+/// The pause before each measurement of a distance, so that a large cluster does not open all
+/// connections at once.
 const DISTANCE_PAUSE: Duration = Duration::from_millis(150);
 
-/// How long a round waits for its last ping or sample beyond the usual round trip. Lost packets must not delay the verdict.
+/// How long a round waits for its last ping or sample beyond the usual round trip. Lost packets
+/// must not delay the verdict.
 const OVERTIME: Duration = Duration::from_millis(150);
 
 /// The backoff after a verdict was refused.
@@ -70,7 +75,7 @@ pub(crate) enum SlownessRequest {
 
 /// The search for a slow node.
 pub(crate) struct SlowNodes {
-    /// Has state only while this node is the leader.
+    /// The outlier detector. It has state only while this node is the leader.
     outliers: Mutex<OutlierDetector>,
     round_due: Notify,
     settings: Arc<Settings>,
@@ -106,8 +111,8 @@ impl SlowNodes {
         self.round_due.notify_one();
     }
 
-    /// Returns how much longer a request to `peer` `took` than the distance explains. Between two zones, a round trip up to
-    /// `tolerated` always counts as distance.
+    /// Returns how much longer a request to `peer` `took` than the distance explains. Between two
+    /// zones, a round trip up to `tolerated` always counts as distance.
     pub(crate) fn delay_beyond_distance(
         &self,
         peer: RaftId,
@@ -128,7 +133,8 @@ impl SlowNodes {
             let view = self.raft.view();
             let version = view.version;
             let mut peers = Vec::new();
-            // Only clusterkit-replica reports write delays, and it enforces min_in_sync. Other applications need no pings.
+            // Only clusterkit-replica reports write delays, and it enforces min_in_sync. Other
+            // applications need no pings.
             if view.state.enforces_min_in_sync() && view.state.finds_slow_nodes() {
                 peers = self.delays.unmeasured(&view.state);
                 peers.retain(|peer| Some(peer.raft_id) != self.local.raft_id());
@@ -183,7 +189,8 @@ impl SlowNodes {
         }
     }
 
-    /// Runs rounds while this node is the leader, and has a suspect or a slow node. Never returns.
+    /// Runs rounds of probes while this node is the leader and some node is suspected of being
+    /// slow, or is marked slow. Never returns.
     pub(crate) async fn detect_outliers(self: &Arc<Self>) {
         loop {
             self.round_due.notified().await;
@@ -236,7 +243,8 @@ impl SlowNodes {
         Some(self.outliers().pause(&view.state))
     }
 
-    /// A leader with a slow network refuses proposals much of the time: its Raft lease expires between two heartbeats.
+    /// Proposes `command`, and retries for the length of a round. A leader with a slow network
+    /// refuses proposals much of the time, because its Raft lease expires between two heartbeats.
     async fn commit_verdict(&self, term: u64, command: &Command) -> Result<(), ProposeError> {
         let deadline = self.clock.now() + ROUND;
         loop {
@@ -258,9 +266,11 @@ impl SlowNodes {
         });
         let mut samples = FuturesUnordered::from_iter(samples);
         let mut round = GroupSamples::new();
-        // A round takes its time even if all requests fail at once.
+        // A round lasts its full time even if all requests fail at once.
         let shortest = sleep(ROUND);
-        // Two witnesses can find a slow network. But a late sample may be that of a witness, if this leader is the slow node.
+        // The samples of two witnesses are enough to find a slow network. But if this leader is the
+        // slow node, a late sample may come from a witness, so stop early only if the missing node
+        // is suspected.
         while !self.outliers().suspects_missing_node(&round)
             && let Some(sample) = samples.next().await
         {
@@ -309,7 +319,8 @@ impl SlowNodes {
                 Bytes::new()
             }
             SlownessRequest::Measure(group) => {
-                // The stalls of the thread that responds to pings tell a lack of CPU from a slow network.
+                // Measure on the thread that responds to pings, because its stalls distinguish a
+                // lack of CPU from a slow network.
                 let sample = run_on(&self.runtimes.messages, Arc::clone(self).measure(group)).await;
                 encode(KIND, &sample)
             }
@@ -333,7 +344,8 @@ impl SlowNodes {
         sample
     }
 
-    /// Returns `None` for a peer that never responds: it is paused, dead or cut off, which others deal with.
+    /// Pings `peer` until the time `until`, and returns the delays. Returns `None` for a peer that
+    /// never responds: it is paused, dead or cut off, which other mechanisms handle.
     async fn time_pings(&self, peer: RaftId, until: Instant) -> Option<(RaftId, Vec<Duration>)> {
         let mut delays = Vec::new();
         let mut fastest = None;

@@ -1,6 +1,8 @@
-//! [`LoadBalancer`]: the leader's task that samples the load of all nodes, and proposes what `clusterkit_core::load` decides on it.
+//! [`LoadBalancer`]: the leader's task that samples the load of all nodes, and proposes the
+//! commands that `clusterkit_core::load` derives from the samples.
 //!
-//! The leader asks and the nodes respond. So the reports of one sample cover the same time, and a follower needs no timer.
+//! The leader polls the nodes. So all reports of one sample cover the same period, and a follower
+//! needs no timer.
 
 mod messages;
 
@@ -28,13 +30,14 @@ use crate::telemetry::metrics::Measured;
 use messages::LoadRequest;
 pub(crate) use messages::PROTOCOL;
 
-/// The timeout for a report is the interval, within these limits. A report is never requested twice.
+/// The timeout for a report is the sampling interval, clamped to these bounds. A report is never
+/// requested twice.
 const REPORT_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 
 /// The number of nodes that are asked at the same time.
 const REPORTS_AT_ONCE: usize = 128;
 
-/// How often a new leader looks whether the Raft log names it.
+/// How often a new leader checks whether the Raft log has recorded its term.
 const NAMED_POLL: Duration = Duration::from_millis(50);
 
 /// The load of this node and, on the leader, the balancing of all nodes.
@@ -71,7 +74,7 @@ impl LoadBalancer {
         }
     }
 
-    /// Notifies the task that this node has become the leader, or is no longer.
+    /// Notifies the task that this node has gained or lost the leadership.
     pub(crate) fn leadership_changed(&self) {
         self.leads.notify_one();
     }
@@ -129,7 +132,7 @@ impl LoadBalancer {
         }
     }
 
-    /// Takes a sample, and acts on it. Returns `book` with the sample.
+    /// Takes a sample, and acts on it. Returns a copy of `book` that includes the sample.
     async fn sample(&self, term: u64, book: &LoadBook) -> Option<LoadBook> {
         let state = self.state_in(term)?;
         let live = state.nodes().filter(|node| node.status.is_live());
@@ -177,7 +180,7 @@ impl LoadBalancer {
             .collect()
     }
 
-    /// Proposes `command`. If that fails, a later sample leads to it again.
+    /// Proposes `command`. If the proposal fails, a later sample produces the command again.
     async fn propose_about_load(&self, term: u64, command: Command) {
         if let Err(error) = self.raft.propose_as_leader(term, command.clone()).await {
             tracing::debug!(%error, "a proposal of the balancer failed");

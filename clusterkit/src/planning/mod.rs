@@ -1,4 +1,5 @@
-//! The parts that change where data is: plans, the balancer, the preparation of a stop, and the recovery from a lost quorum.
+//! The parts that change where data is: plans, the balancer, the preparation of a stop, and the
+//! recovery from a lost quorum.
 //!
 //! Each type owns its state. `admin/` and `service/backend.rs` call them for operators.
 

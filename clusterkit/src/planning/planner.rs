@@ -1,8 +1,9 @@
 //! [`Planner`]: explains a placement, previews a change, and makes the change.
 //!
 //! `clusterkit_core::explain` makes explanations and previews from a newly computed plan and from
-//! the plans in the Raft log, which every node remembers. To apply a preview, this file computes the
-//! plan again, compares its id, and proposes the plan against the epoch on which it was computed.
+//! the plans in the Raft log, which every node remembers. To apply a preview, this file computes
+//! the plan again, compares its id, and proposes the plan against the epoch on which it was
+//! computed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,17 +36,18 @@ pub struct RebalanceReport {
     pub epoch: Epoch,
     /// How many replicas are copied.
     pub moves: u32,
-    /// The fewest moves that any placement within the same bounds needs, proven by the certificate. `None` for
-    /// strategies that promise no minimum.
+    /// The fewest moves that any placement within the same bounds needs, proven by the certificate.
+    /// `None` for strategies that promise no minimum.
     pub minimum: Option<u32>,
     /// How many partitions change their primary.
     pub primary_changes: u32,
     /// Whether the plan was proposed and accepted.
     pub applied: bool,
-    /// The plan in force since then. `None` on a preview, or when there was nothing to do.
+    /// The id of the plan that this rebalance has put in force. `None` for a preview, or when there
+    /// was nothing to do.
     pub plan: Option<PlanId>,
-    /// The id with which [`Admin::apply_rebalance`](crate::admin::Admin::apply_rebalance) carries out
-    /// exactly this plan. `None` for the preview of another change.
+    /// The id with which [`Admin::apply_rebalance`](crate::admin::Admin::apply_rebalance) carries
+    /// out exactly this plan. `None` for the preview of another change.
     pub id: Option<PreviewId>,
     /// The moves, the primary changes, the loads before and after, and the limits that apply.
     pub preview: Preview,
@@ -58,8 +60,8 @@ pub struct Explained {
     /// The explanation from a plan that was computed for this request: why data is where it is,
     /// and what a rebalance would move now.
     pub present: Explanation,
-    /// The explanation from the newest plan in the Raft log that affected the partition or node: why
-    /// data moved. `None` if this node remembers no plan that did.
+    /// The explanation from the newest plan in the Raft log that affected the partition or node:
+    /// why data moved. `None` if this node remembers no plan that did.
     pub recorded: Option<Explanation>,
     /// This node remembers the plans after this log index, up to
     /// [`PLANS_KEPT`](clusterkit_core::explain::PLANS_KEPT) of them; 0 means the whole log. A node
@@ -271,7 +273,7 @@ impl Planner {
         let command = self.command(adjustment, &view.state)?;
         let then = dry_run(&view.state, &command).map_err(ProposeError::Rejected)?;
         let record = match command {
-            // These roles move at once, and without a plan.
+            // These commands move roles at once, without a plan.
             Command::SetIntent {
                 intent: Some(_), ..
             }
@@ -382,7 +384,8 @@ impl Planner {
     }
 }
 
-/// Returns `record` with the same members, and with the primaries that differ between `now` and `then`.
+/// Returns a copy of `record` whose placement keeps the current members, and changes only the
+/// primaries that differ between the states `now` and `then`.
 fn successions(record: &PlanRecord, now: &ClusterState, then: &ClusterState) -> PlanRecord {
     let current = &record.input.current;
     let index = |id: RaftId| record.nodes.iter().position(|node| node.member == id);
@@ -396,7 +399,8 @@ fn successions(record: &PlanRecord, now: &ClusterState, then: &ClusterState) -> 
             .is_some_and(|now| now.primary != successor);
         let successor = successor.filter(|_| changes).and_then(index);
         let successor = successor.and_then(|node| u16::try_from(node).ok());
-        // The row of a partition that moves already has its future members.
+        // If the partition is being moved, its row already lists its future members, which may not
+        // include the successor.
         let successor = successor.filter(|&node| current.contains(at, node));
         let primary = successor.or_else(|| current.primary(at));
         let others = current.members(at);

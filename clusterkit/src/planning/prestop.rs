@@ -1,5 +1,6 @@
-//! [`StopPreparation`]: prepares the stop of this node. `clusterkit_core::platform` decides the steps; `clusterkit prestop` and the shutdown of an
-//! ephemeral node repeat them until the cluster can spare the node.
+//! [`StopPreparation`]: prepares the stop of this node. `clusterkit_core::platform` decides the
+//! steps; `clusterkit prestop` and the shutdown of an ephemeral node repeat them until the cluster
+//! can spare the node.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -28,14 +29,15 @@ use crate::telemetry::notices::Notices;
 /// How long one step waits for the commit of the request to stop.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After so long without a lease, a node serves nothing that its stop could disturb.
+/// After this long without a lease, a node serves nothing that its stop could disturb.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long an ephemeral node waits for a quorum, or for a successor that nobody has promised. That is enough to start a
-/// machine and pull an image.
+/// How long an ephemeral node waits for a quorum, or for a successor that the platform has not
+/// promised. This is enough time to start a machine and pull an image.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Pods that are deleted together learn of it within this time. A node that left sooner would move all its data to the last one.
+/// Pods that are deleted together all learn of their deletion within this time. If a node left
+/// sooner, it would move all its data to the pod that learns of it last.
 const STOP_SPREAD: Duration = Duration::from_secs(1);
 
 /// The stop that a platform has asked for.
@@ -82,7 +84,8 @@ impl StopPreparation {
         }
     }
 
-    /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it may stop.
+    /// Takes the next step towards the stop of this node. Returns what it waits for, `None` when it
+    /// may stop.
     pub(crate) async fn step(&self, desired: Option<DesiredSize>) -> Option<String> {
         let begun = self.clock.now();
         let stop = self.pending_stop(desired);
@@ -97,7 +100,8 @@ impl StopPreparation {
         Some(reason)
     }
 
-    /// Returns what all steps of this stop have said. The shutdown continues with the size that `clusterkit prestop` has read.
+    /// Merges `desired` into the record of the pending stop, and returns that record. This way, the
+    /// shutdown continues with the desired size that `clusterkit prestop` has read.
     fn pending_stop(&self, desired: Option<DesiredSize>) -> PendingStop {
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         let known = pending
@@ -134,7 +138,8 @@ impl StopPreparation {
             desired: stop.desired.as_ref(),
             voters: &voters,
         };
-        // An ephemeral node may have the last copy, and gives the quorum more time to return.
+        // An ephemeral node may have the last replica of some data, so it gives the quorum more
+        // time to return.
         let gives_up = self.recovery.is_ordered()
             || (isolated_for > ISOLATION_TIMEOUT && !(is_ephemeral && is_recent));
         let adjustment = match prestop(&view.state, me, facts, self.clock.wall()) {
@@ -187,7 +192,8 @@ impl StopPreparation {
             .map(NodeError::to_string)
     }
 
-    /// Makes or renews the request of this process to stop. Returns whether the other nodes can see it.
+    /// Makes or renews the request of this process to stop. Returns whether the other nodes can see
+    /// it.
     async fn request_stop(&self, me: RaftId) -> bool {
         let now = self.clock.wall();
         self.alarms.stop_request.send_if_modified(|until| {

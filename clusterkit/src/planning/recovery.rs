@@ -1,4 +1,5 @@
-//! [`Recovery`]: orders and cancels the recovery from a lost quorum. `clusterkit_raft` carries it out at the next start.
+//! [`Recovery`]: orders and cancels the recovery from a lost quorum. `clusterkit_raft` carries it
+//! out at the next start.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +22,7 @@ use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
 use crate::ownership::lease::OwnershipManager;
 
-/// The order to continue without lost members.
+/// An operator's order to continue without the lost members.
 pub(crate) struct Recovery {
     is_ordered: AtomicBool,
     settings: Arc<Settings>,
@@ -58,7 +59,8 @@ impl Recovery {
         self.is_ordered.load(Ordering::Relaxed)
     }
 
-    /// Forgets the order if the cluster has a quorum again. Returns whether it did: [`Self::cancel`] must follow.
+    /// Forgets the recovery order if the cluster has a quorum again. Returns whether it did, in
+    /// which case the caller must call [`Self::cancel`].
     pub(crate) fn take_obsolete_order(&self) -> bool {
         let is_obsolete = self.is_ordered() && self.ownership.has_lease();
         if is_obsolete {
@@ -67,8 +69,9 @@ impl Recovery {
         is_obsolete
     }
 
-    /// Orders a recovery: this node continues without the nodes `lost`, on Raft at its next start. Returns the partitions
-    /// whose last writes are lost then. With `dry_run`, orders nothing.
+    /// Orders a recovery, in which this node continues without the nodes `lost`. On Raft, the
+    /// recovery takes place at the node's next start. Returns the partitions whose last writes the
+    /// recovery loses. With `dry_run`, orders nothing.
     pub(crate) async fn give_up(
         &self,
         lost: &[NodeId],
@@ -116,11 +119,12 @@ impl Recovery {
             .map_err(|panic| failed(panic.into()))?
             .map_err(|error| failed(Box::new(error)))?;
         self.is_ordered.store(true, Ordering::Relaxed);
-        // `kubectl` cannot restart a container, and Kubernetes restarts none in a pod that is being deleted.
+        // On Kubernetes the process has to exit by itself, because `kubectl` cannot restart a
+        // container. But Kubernetes restarts no container in a pod that is being deleted.
         let is_restarted =
             self.settings.is_on_kubernetes && !self.alarms.is_asked_to_stop(self.clock.wall());
         if lost.is_empty() || is_restarted {
-            // The other nodes wait for this one, and a supervisor can do the rest.
+            // End the process. The other nodes wait for this node, and a supervisor can restart it.
             self.local.fail(String::from(
                 "a recovery was ordered: start this node again to complete it",
             ));
@@ -128,7 +132,8 @@ impl Recovery {
         Ok(without)
     }
 
-    /// Cancels the recovery that [`Self::give_up`] has ordered, because the cluster has a quorum again.
+    /// Cancels the recovery that [`Self::give_up`] has ordered, because the cluster has a quorum
+    /// again.
     pub(crate) async fn cancel(&self) {
         let storage = Arc::clone(&self.local.storage);
         let withdrawing = move || withdraw_recovery(&*storage);

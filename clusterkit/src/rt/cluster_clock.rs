@@ -1,5 +1,5 @@
-//! [`ClusterClock`]: the wall clock of the machine while the other nodes agree with it, and otherwise theirs.
-//! `peers/clocks.rs` asks them.
+//! [`ClusterClock`]: the wall clock of this machine while the other nodes agree with it, and
+//! otherwise the time of those nodes. `peers/clocks.rs` queries their clocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -9,13 +9,15 @@ use clusterkit_core::planted;
 use clusterkit_core::time::{Instant, UnixMillis};
 use tokio::sync::Notify;
 
-/// By how many milliseconds two clocks may differ and still agree. A comparison is uncertain by up to a quarter of that.
+/// By how many milliseconds two clocks may differ and still agree. A comparison is uncertain by up
+/// to a quarter of that.
 const TOLERANCE_MS: u64 = 2_000;
 
 /// The anchor of a node that has nothing to compare with.
 const NO_ANCHOR: i64 = i64::MIN;
 
-/// A wall clock, as its milliseconds ahead of the monotonic clock of this process. Only a step or drift changes it.
+/// A wall clock, expressed as its offset in milliseconds from the monotonic clock of this process.
+/// Only a clock step or drift changes the offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Offset(pub(crate) i64);
 
@@ -30,7 +32,8 @@ pub(crate) struct Reading {
 #[derive(Debug)]
 pub(crate) struct ClusterClock {
     pub(crate) system: Arc<dyn Clock>,
-    /// The [`Offset`] of the cluster's time. A step away from it takes effect only after a comparison.
+    /// The [`Offset`] of the cluster's time. If the machine's clock jumps away from it, the jump
+    /// takes effect only after a comparison with other nodes.
     anchor: AtomicI64,
     is_checked: AtomicBool,
     /// Notifies that a test has advanced the time.
@@ -61,7 +64,8 @@ impl ClusterClock {
         }
     }
 
-    /// Returns whether the clock was compared with another one, or there is none.
+    /// Returns whether the clock was compared with another node's clock, or there is no other node
+    /// to compare with.
     pub(crate) fn is_checked(&self) -> bool {
         self.is_checked.load(Ordering::Acquire)
     }
@@ -93,7 +97,8 @@ impl ClusterClock {
         Reading { system, cluster }
     }
 
-    /// Returns by how many milliseconds the clock of the machine is ahead, or `None` if the cluster agrees with it.
+    /// Returns by how many milliseconds the clock of the machine is ahead, or `None` if the cluster
+    /// agrees with it.
     pub(crate) fn error_ms(&self) -> Option<i64> {
         let Reading { system, cluster } = self.reading();
         let cluster = cluster.filter(|cluster| !cluster.agrees(system))?;
@@ -121,7 +126,8 @@ impl Clock for ClusterClock {
     }
 }
 
-/// Returns whether nothing supports any of the `readings`: no node uses a time yet, and no two machines agree.
+/// Returns whether nothing supports any of the `readings`: no node uses a time yet, and no two
+/// machines agree.
 pub(crate) fn is_guess(readings: &[Reading]) -> bool {
     readings.iter().all(|reading| {
         let agrees = |other: &&Reading| other.system.agrees(reading.system);
@@ -129,10 +135,12 @@ pub(crate) fn is_guess(readings: &[Reading]) -> bool {
     })
 }
 
-/// Returns the time of the cluster: that of the first of `readings` with which most machines agree.
+/// Returns the time of the cluster, which is the system time of the first of `readings` that a
+/// majority of the machines agree with.
 ///
-/// Without such a majority, the time in use continues. Of several, the earliest one wins, because an expiry cannot be
-/// undone; but not one that is before `floor`, which the cluster has reached already.
+/// Without such a majority, the time that is in use stays in use. If several times are in use, the
+/// earliest wins, because an expiry cannot be undone. But a time before `floor`, which the cluster
+/// has already reached, loses to any other.
 pub(crate) fn vote(readings: &[Reading], floor: Offset) -> Option<Offset> {
     let systems = || readings.iter().map(|reading| reading.system);
     let has_quorum = |offset: &Offset| {

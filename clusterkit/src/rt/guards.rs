@@ -1,7 +1,7 @@
-//! The work that runs on this node while it owns a partition: writes under `ClusterKit::guard`, jobs under
-//! `ClusterKit::run_while_owned`, and the work of other processes under a `Delegation`.
+//! The work that runs on this node while it owns a partition: writes under `ClusterKit::guard`,
+//! jobs under `ClusterKit::run_while_owned`, and the work of other processes under a `Delegation`.
 //!
-//! Before another node becomes the owner, the work has to end. This table tells when that is.
+//! The work has to end before another node becomes the owner. This table shows when it has ended.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +57,8 @@ impl Drop for Running<'_> {
             debug_assert!(running.is_some(), "work is counted until it ends");
             let Some(running) = running.filter(|running| **running > 1) else {
                 table.running.remove(&self.ownership);
-                // A task that begins to wait after this looks at the table first.
+                // Notify only if a task is waiting. A task that begins to wait later checks the
+                // table first.
                 return self.guards.0.receiver_count() > 0;
             };
             *running -= 1;
@@ -102,7 +103,8 @@ impl Guards {
         });
     }
 
-    /// Records and returns the time from `prove`, until which another process may work under `ownership`.
+    /// Calls `prove` for the deadline until which another process may work under `ownership`, and
+    /// records and returns that deadline.
     pub(crate) fn promise(
         &self,
         ownership: Ownership,
@@ -110,7 +112,8 @@ impl Guards {
     ) -> Option<Instant> {
         let mut until = None;
         self.0.send_if_modified(|table| {
-            // Under the lock: whoever has seen the end of the ownership then reads its last promise.
+            // Call `prove` under the lock, so that whoever has seen the end of the ownership then
+            // reads its last promised deadline.
             until = prove();
             if let Some((delegated, until)) = table.delegated.get_mut(&ownership).zip(until) {
                 delegated.promised = delegated.promised.max(until);

@@ -16,8 +16,8 @@ const QUEUE_LINES: usize = 8_192;
 /// How long the end of a program waits for its last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An output for log lines that never blocks and never fails. If its disk is full, or the reader of its pipe has stalled or
-/// ended, it drops lines, and the status has the finding `log`.
+/// An output for log lines that never blocks and never fails. If its disk is full, or the reader of
+/// its pipe has stalled or ended, it drops lines, and the status has the finding `log`.
 ///
 /// Keep it until the program ends: dropping it waits up to a second for the last lines.
 ///
@@ -48,7 +48,7 @@ impl LogOutput {
 
     fn to(mut sink: Box<dyn Write + Send>) -> Self {
         let (queue, queued) = mpsc::sync_channel(QUEUE_LINES);
-        // Without the thread, every line counts as dropped.
+        // If the thread cannot be started, every line counts as dropped.
         drop(detached_thread("clusterkit-log", move || {
             for message in queued {
                 match message {
@@ -61,7 +61,8 @@ impl LogOutput {
         Self(queue)
     }
 
-    /// Returns what `tracing_subscriber` takes as a writer. Each call of `write` counts as one line.
+    /// Returns what `tracing_subscriber` takes as a writer. Each call of `write` counts as one
+    /// line.
     pub fn writer(&self) -> impl Fn() -> Box<dyn Write> + Send + Sync + use<> {
         let queue = self.0.clone();
         move || Box::new(Lines(queue.clone()))
@@ -72,13 +73,14 @@ impl Drop for LogOutput {
     fn drop(&mut self) {
         let (done, flushed) = mpsc::sync_channel(0);
         drop(self.0.try_send(Message::Flush(done)));
-        // It ends when the message is dropped.
+        // The wait ends when the writer thread drops the `Flush` message.
         let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
-/// Returns the exit code for the result of `main`, and prints an error as Rust does. Unlike Rust, it waits at most a second
-/// for the standard error, so that a stalled pipe cannot keep a failed process alive.
+/// Returns the exit code for the result of `main`, and prints an error as Rust does. Unlike Rust,
+/// it waits at most a second for the standard error, so that a stalled pipe cannot keep a failed
+/// process alive.
 pub fn exit_code(result: Result<(), impl Debug>) -> ExitCode {
     let Err(error) = result else {
         return ExitCode::SUCCESS;

@@ -1,7 +1,8 @@
 //! [`RunQueue`]: how long the application's threads wait for a core, as Linux counts it.
 //!
-//! A scheduler prefers threads that mostly sleep. So the node's timers, which core's `LocalHealth` watches, can be on
-//! time while the threads that serve requests hardly run. `driver/watchdog.rs` takes the samples.
+//! A scheduler prefers threads that mostly sleep. So the node's timers, which core's `LocalHealth`
+//! watches, can be on time while the threads that serve requests hardly run. `driver/watchdog.rs`
+//! takes the samples.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,10 +16,11 @@ use clusterkit_core::time::Instant;
 /// The shortest time between two samples of a thread.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// A thread is starved if it waits for half of the time, and this many times as long as it runs.
+/// A thread is starved if it waits for a core at least half of the time, and at least this many
+/// times as long as it runs.
 const WAIT_FACTOR: u32 = 10;
 
-/// How long the node counts as starved after a thread was.
+/// How long the node counts as starved after one of its threads was starved.
 const MEMORY: Duration = Duration::from_secs(5);
 
 /// The time that a thread has run, and has waited for a core, since its start.
@@ -50,12 +52,13 @@ impl Sample {
 #[derive(Debug, Default)]
 pub(crate) struct RunQueue {
     last: Mutex<HashMap<ThreadId, Sample>>,
-    /// An [`Instant`], in nanoseconds. No lock: a starved thread would hold it for long.
+    /// An [`Instant`], in nanoseconds. It is atomic, because a starved thread would hold a lock for
+    /// a long time.
     starved_until: AtomicU64,
 }
 
 impl RunQueue {
-    /// Samples the calling thread, if that is due. Does nothing on other systems than Linux.
+    /// Samples the calling thread, if a sample is due. Does nothing on systems other than Linux.
     pub(crate) fn sample(&self, now: Instant) {
         let thread = std::thread::current().id();
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,7 +67,8 @@ impl RunQueue {
             && earlier.is_none_or(|previous| now >= previous.at + INTERVAL)
             && let Some(sample) = Sample::of_this_thread(now)
         {
-            // A runtime replaces the threads that `block_in_place` takes.
+            // Forget old threads, because a runtime replaces the threads that `block_in_place`
+            // takes.
             last.retain(|_, previous| now < previous.at + MEMORY * 12);
             last.insert(thread, sample);
             if earlier.is_some_and(|previous| sample.is_starved_since(previous)) {

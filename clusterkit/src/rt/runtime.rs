@@ -1,8 +1,8 @@
 //! The async runtimes of a node: its own, and that of the application.
 //!
-//! Everything that keeps a node a member runs on two threads of its own. So an application that blocks
-//! its runtime for seconds loses neither its membership nor its leases. Hooks and guarded writes
-//! run on the application's runtime, which `driver/watchdog.rs` monitors.
+//! Everything that keeps a node a member runs on two threads of its own. So an application that
+//! blocks its runtime for seconds loses neither its membership nor its leases. Hooks and guarded
+//! writes run on the application's runtime, which `driver/watchdog.rs` monitors.
 
 use std::cell::RefCell;
 use std::io;
@@ -18,7 +18,7 @@ use crate::telemetry::logging;
 /// How many threads the runtime of a node has: one may compute while the other serves requests.
 const THREADS: usize = 2;
 
-/// The most threads for messages.
+/// The maximum number of threads in the runtime for messages.
 const MESSAGE_THREADS_MAX: usize = 4;
 
 thread_local! {
@@ -29,21 +29,23 @@ thread_local! {
 /// The runtimes on which the parts of a node run.
 #[derive(Clone, Debug)]
 pub(crate) struct Runtimes {
-    /// The node: Raft, heartbeats, its server and its connections.
+    /// The runtime of the node, which runs Raft, heartbeats, its server and its connections.
     pub(crate) node: Handle,
-    /// The handlers of messages between applications, and so the followers of `clusterkit-replica`.
+    /// The runtime for the handlers of messages between applications, which include the followers
+    /// of `clusterkit-replica`.
     pub(crate) messages: Handle,
-    /// The application: its hooks.
+    /// The runtime of the application, which runs its hooks.
     pub(crate) program: Handle,
 }
 
-/// The runtimes of a node. Dropping this value ends them, also in async code.
+/// Owns the runtimes that a node has started. Dropping this value shuts them down, which is safe
+/// even in async code.
 #[derive(Debug)]
 pub(crate) struct OwnRuntime(Vec<Runtime>);
 
 impl Runtimes {
-    /// Starts the runtimes of a node. The runtime of the caller is that of the application. With
-    /// [`Execution::Inline`], all are the same.
+    /// Starts the runtimes of a node. The caller's runtime becomes the application's runtime. With
+    /// [`Execution::Inline`], all three are the same runtime.
     pub(crate) fn start(
         execution: Execution,
         has_answerers: bool,
@@ -68,7 +70,8 @@ impl Runtimes {
                 .clone())
         };
         let node = start("clusterkit", THREADS)?;
-        // A second thread is woken for most work of the first, which pays only with cores to spare.
+        // With several threads, most work on one thread wakes another one, which only pays off if
+        // there are spare cores.
         let threads = (program.metrics().num_workers() / 2).clamp(1, MESSAGE_THREADS_MAX);
         let messages = if has_answerers {
             start("clusterkit-msg", threads)?
@@ -97,8 +100,8 @@ impl Runtimes {
         run_on(&self.node, work).await
     }
 
-    /// Runs `work` with the timeout `limit`, measured on the runtime of the node, because a test may pause the clock of
-    /// the application's runtime.
+    /// Runs `work` with the timeout `limit`, measured on the runtime of the node, because a test
+    /// may pause the clock of the application's runtime.
     pub(crate) fn timeout<F: Future>(&self, limit: Duration, work: F) -> Timeout<F> {
         let _entered = self.node.enter();
         tokio::time::timeout(limit, work)
@@ -110,7 +113,7 @@ impl Runtimes {
     }
 }
 
-/// As [`Runtimes::run`], on any runtime of a node.
+/// Like [`Runtimes::run`], but on any of the node's runtimes.
 pub(crate) async fn run_on<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
@@ -121,7 +124,7 @@ pub(crate) async fn run_on<T: Send + 'static>(
     match Task::spawn_on(runtime, work).join().await {
         Ended::Done(value) => value,
         Ended::Panicked(panic) => panic!("{panic}"),
-        // The runtime ends with the last handle of the node, and the caller has one.
+        // The runtime ends only with the last handle of the node, and the caller holds a handle.
         Ended::Aborted => std::future::pending().await,
     }
 }
@@ -129,7 +132,8 @@ pub(crate) async fn run_on<T: Send + 'static>(
 impl Drop for OwnRuntime {
     fn drop(&mut self) {
         for runtime in self.0.drain(..) {
-            // Waiting for its threads would block the runtime that drops it.
+            // Waiting for the runtime's threads would block the runtime in which this value is
+            // dropped.
             runtime.shutdown_background();
         }
     }

@@ -1,7 +1,8 @@
 //! The signals that tell a process to stop. `lifecycle/shutdown.rs` acts on them.
 //!
-//! A signal handler cannot be removed, and a library cannot tell whether the application has one of its own. So the
-//! node catches signals only when the application opts in, and until then [`SignalGate`] delays readiness probes.
+//! A signal handler cannot be removed, and a library cannot tell whether the application has one of
+//! its own. So the node catches signals only when the application opts in, and until then
+//! [`SignalGate`] delays readiness probes.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -13,13 +14,15 @@ use clusterkit_core::time::Instant;
 use tokio::signal::windows;
 use tokio::sync::watch;
 
-/// How long after its start an application may take to call `run_until_signal`, while readiness probes wait.
+/// How long after its start an application may take to call `run_until_signal`, while readiness
+/// probes wait.
 const LISTEN_GRACE: Duration = Duration::from_secs(1);
 
-/// Holds successful readiness probes until a signal would cause a graceful shutdown, or the grace period is over.
+/// Delays successful readiness probes until a signal would cause a graceful shutdown, or the grace
+/// period has expired.
 #[derive(Debug, Default)]
 pub(crate) struct SignalGate {
-    /// `None` while the node starts.
+    /// The time at which the gate opens. `None` while the node starts.
     opens_at: watch::Sender<Option<Instant>>,
     /// The listener that has caught signals since the start.
     early: Mutex<Option<Signals>>,
@@ -45,7 +48,7 @@ impl SignalGate {
         Ok(signals)
     }
 
-    /// Begins the grace period: the application has got its node.
+    /// Starts the grace period. Called when the node's start returns to the application.
     pub(crate) fn started(&self, now: Instant) {
         self.opens_at.send_modify(|at| {
             at.get_or_insert(now + LISTEN_GRACE);
@@ -63,7 +66,7 @@ impl SignalGate {
                 return has_waited;
             }
             has_waited = true;
-            // Check again after a timeout as after a change.
+            // The loop checks again after a timeout, just as after a change.
             let _ = tokio::time::timeout(left, opens_at.changed()).await;
         }
     }

@@ -1,5 +1,5 @@
-//! [`Supervisor`]: finds the long-lived task of a node that has died or hangs. `lifecycle/api.rs` then stops the node: with
-//! a part missing, it would keep roles that it cannot fill.
+//! [`Supervisor`]: detects when a long-lived task of a node has died or hangs. `lifecycle/api.rs`
+//! then stops the node, because a node with a missing part would keep roles that it cannot fill.
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
@@ -16,18 +16,20 @@ use tokio::sync::SetOnce;
 /// Time is counted in ticks, so that a pause of the whole process does not count.
 const TICK: Duration = Duration::from_secs(1);
 
-/// A task hangs if it has not yielded for so many ticks. The node's own loops never block.
+/// A task counts as hung if it has not yielded for this many ticks. The node's own loops never
+/// block.
 const HUNG_TICKS: u32 = 30;
 
 #[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     failure: SetOnce<String>,
-    /// For each timed task: 0 between two polls, and otherwise one more than the ticks of this poll.
+    /// A counter for each timed task. It is 0 between two polls. During a poll, it is one more than
+    /// the number of ticks since the poll began.
     timed: Mutex<Vec<(&'static str, Arc<AtomicU32>)>>,
 }
 
 impl Supervisor {
-    /// Returns `task`, whose panic fails the node.
+    /// Wraps `task` so that a panic in it fails the node.
     pub(crate) fn watch(
         self: &Arc<Self>,
         name: &'static str,
@@ -45,7 +47,8 @@ impl Supervisor {
         })
     }
 
-    /// As [`Self::watch`], for a task that runs no code of the application: it also fails the node if it blocks its thread.
+    /// Like [`Self::watch`], but also fails the node if the task blocks its thread. Use it for a
+    /// task that runs no code of the application.
     pub(crate) fn watch_timed(
         self: &Arc<Self>,
         name: &'static str,

@@ -1,7 +1,7 @@
 //! Rotates the cluster's CA, and audits how many nodes hold its private key.
 //!
-//! `renewal.rs` distributes the key and renews certificates. A rotation does not affect members, which know each
-//! other's keys from the Raft log. It matters to clients, and to joining nodes.
+//! `renewal.rs` distributes the key and renews certificates. A rotation does not affect members,
+//! which know each other's keys from the Raft log. It matters to clients, and to joining nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,7 +35,8 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a rotation that is forwarded to the leader.
 const ROTATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The leader warns below this number of key holders, provided that the cluster has as many voters and standbys.
+/// The leader warns if fewer nodes than this hold the CA key, provided that the cluster has at
+/// least this many voters and standbys.
 const HOLDERS_WANTED: usize = 3;
 
 const KEY_LOST: &str = "no reachable node holds the CA key, so no certificate is renewed and no \
@@ -46,8 +47,8 @@ const KEY_LOST: &str = "no reachable node holds the CA key, so no certificate is
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "there is no third case")]
 pub enum Overlap {
-    /// No overlap: for a compromised key. Tokens for joining and for Rust clients must be recreated, and clients need
-    /// the new `ca.pem`.
+    /// No overlap. Use this if the key is compromised. Tokens for joining and for Rust clients must
+    /// be recreated, and clients need the new `ca.pem`.
     None,
     /// Clients trust both CAs for this time, 1 second to 10 years.
     For(Duration),
@@ -80,7 +81,8 @@ pub(crate) enum AboutAuthority {
     Held,
     /// Rotate the CA, with this overlap. The response is a [`Replaced`] or an error.
     Replace { overlap_ms: Option<u64> },
-    /// Store the key of a CA that is about to be proposed. The response is whether the node has.
+    /// Store the key of a CA that is about to be proposed. The response says whether the node has
+    /// stored it.
     Keep { secret: Vec<u8> },
 }
 
@@ -96,12 +98,13 @@ pub(crate) struct Replaced {
 #[derive(Debug, Default)]
 pub(crate) struct KeyAudit {
     counted_at: Option<Instant>,
-    /// Whether the last audit found too few. Once is normal: a new voter gets the key within a second.
+    /// Whether the last audit found too few key holders. A single such result is normal, because a
+    /// new voter gets the key within a second.
     were_few: bool,
     is_warned: bool,
 }
 
-/// The nodes that should hold the CA key, by whether they do.
+/// The nodes that should hold the CA key, grouped by whether they hold it.
 #[derive(Debug, Default)]
 struct KeyHolders {
     having: usize,
@@ -110,7 +113,7 @@ struct KeyHolders {
 }
 
 impl SecurityManager {
-    /// Rotates the CA. Returns until when the previous one stays trusted.
+    /// Rotates the CA. Returns the time until which the previous CA stays trusted.
     pub(crate) async fn rotate_authority(
         &self,
         overlap: Overlap,
@@ -177,7 +180,8 @@ impl SecurityManager {
         kept.map_err(|source| NodeError::Storage {
             source: Box::new(source),
         })?;
-        // This disk may be lost before another node has fetched the key.
+        // Send the key to the other holders now, because this node's disk may be lost before
+        // another node has fetched the key.
         let keep = AboutAuthority::Keep {
             secret: secret.clone(),
         };
@@ -216,8 +220,9 @@ impl SecurityManager {
         }
     }
 
-    /// Refuses a planned rotation whose key would be on a minority of the nodes. On etcd a single node can commit it, and
-    /// if that node then failed, the others would have no certificate that clients trust.
+    /// Refuses a planned rotation whose key would be on a minority of the nodes. On etcd, a single
+    /// node can commit a rotation. If that node then failed, the others would have no certificate
+    /// that clients trust.
     async fn require_key_holders(
         &self,
         credentials: &Credentials,
@@ -249,7 +254,8 @@ impl SecurityManager {
             return Ok(Some(current));
         }
         let refused = |reason| NodeError::Authority { reason };
-        // In a rollout, only nodes that no longer vote may have the key.
+        // Ask all members, because during a rollout the only nodes with the key may be ones that no
+        // longer vote.
         let responses = self
             .ask_members(view, &AboutAuthority::Held, |_| true)
             .await;
@@ -357,7 +363,8 @@ impl SecurityManager {
         dropped.map(|_| ()).map_err(|error| describe(&error))
     }
 
-    /// Sends `request` to every other member that `is_asked`. Returns them, with the response if there was one.
+    /// Sends `request` to every other member for which `is_asked` returns true. Returns those
+    /// members, each with its response if there was one.
     async fn ask_members<'a>(
         &self,
         view: &'a View,
@@ -438,7 +445,7 @@ enum Alert {
 }
 
 impl KeyAudit {
-    /// Returns what the status says if the leader could not fetch the key from any node.
+    /// Returns the notice for the status if the leader could not fetch the key from any node.
     pub(super) fn notice(&self, leader_lacks_key: bool) -> Option<Notice> {
         (self.is_warned && leader_lacks_key).then(|| Notice::new("ca_key", KEY_LOST))
     }

@@ -1,8 +1,9 @@
-//! [`Credentials`]: the keys, certificate and tokens of this node, in memory and in the data directory.
+//! [`Credentials`]: the keys, certificate and tokens of this node, in memory and in the data
+//! directory.
 //!
-//! `authenticate.rs` checks callers against them, `ca_keys.rs` holds CA keys, `signing.rs` issues certificates, and
-//! `renewal.rs` keeps everything current. Invariant: the only private key that leaves the data directory is the CA's,
-//! and it goes only to voters and standbys.
+//! `authenticate.rs` checks callers against them, `ca_keys.rs` holds CA keys, `signing.rs` issues
+//! certificates, and `renewal.rs` keeps everything current. Invariant: the only private key that
+//! leaves the data directory is the CA's, and it goes only to voters and standbys.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -71,7 +72,7 @@ struct Kept {
     authority_secret: Option<Vec<u8>>,
     /// The token with which the node joins, or lets others join.
     token: Option<String>,
-    /// Whether the token has been recorded in the Raft log. It is never recorded twice.
+    /// Whether the token has been recorded in the Raft log. A token is never recorded twice.
     #[serde(default)]
     is_recorded: bool,
 }
@@ -91,7 +92,7 @@ struct Known {
     authorities: Vec<KeyId>,
 }
 
-/// The keys of this node, and whose keys it trusts.
+/// The keys of this node, and the keys of others that it trusts.
 #[non_structural_derive(Send, Sync)]
 pub(crate) struct Credentials {
     key: NodeKey,
@@ -101,11 +102,14 @@ pub(crate) struct Credentials {
     known: ArcSwap<Known>,
     /// The private keys of CAs: the newest, and those whose proposal is still undecided.
     ca_secrets: ArcSwap<Vec<Vec<u8>>>,
-    /// Held from reading `known` or `ca_secrets` until they are saved, so that the newest value is saved last.
+    /// Held from the time that `known` or `ca_secrets` is read until it is saved, so that the
+    /// newest value is saved last.
     saving: Mutex<()>,
-    /// The same for the keyring. A handshake takes it, and must not wait for the disk.
+    /// Orders the updates of the keyring in the same way. It is a separate lock because a TLS
+    /// handshake takes it, and must not wait for the disk.
     showing: Mutex<()>,
-    /// The keys of the members when the node last ran. They are trusted until it has opened its Raft log.
+    /// The keys of the members when the node last ran. They are trusted until it has opened its
+    /// Raft log.
     members: Vec<(RaftId, KeyId)>,
     /// Lets local tools operate the cluster, if they can read the data directory.
     operator: Token,
@@ -203,8 +207,9 @@ impl Credentials {
             .map_err(failed)
     }
 
-    /// Reads the keys from `storage`, or generates them. `token` replaces the stored one. `is_member`: whether the
-    /// directory belongs to a member; otherwise the node needs a token again.
+    /// Reads the keys from `storage`, or generates them. `token` replaces the stored token.
+    /// `is_member` says whether the directory belongs to a member; if not, the node needs a token
+    /// again.
     fn open(
         storage: &Arc<dyn Storage>,
         directory: &Arc<dyn Directory>,
@@ -222,7 +227,7 @@ impl Credentials {
             kept.secret = new_key(&**entropy)?.private_key();
         }
         if !is_member {
-            // They belong to a cluster that this node has left.
+            // The certificate and the CAs belong to a cluster that this node has left.
             kept.certified = None;
             kept.authorities.clear();
             kept.authority_secret = None;
@@ -238,7 +243,8 @@ impl Credentials {
                 .map_err(|error| StorageError::damaged(&**storage, error))?,
             _ => Vec::new(),
         };
-        // A member has its cluster's tokens in the Raft log. A different one in its options may be another cluster's.
+        // A member has its cluster's tokens in the Raft log. A different token in its options may
+        // belong to another cluster.
         let token = match token.filter(|_| !is_member || kept.token.is_none()) {
             Some(token) => Some(token.to_string()),
             None if kept.token.is_none() => Some(new_token(&**entropy, Grant::Join)?.to_string()),
@@ -275,8 +281,8 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Makes the next start generate a new key: the old one stays in the record of the member that this node used to
-    /// be.
+    /// Makes the next start generate a new key, because the old key stays in the record of the
+    /// member that this node used to be.
     pub(crate) fn renew_key(storage: &dyn Storage) -> Result<(), CredentialsError> {
         let Some(bytes) = storage.meta(KEYS)? else {
             return Ok(());
@@ -352,7 +358,8 @@ impl Credentials {
         save(&*self.storage, KEYS, &self.known.load().kept)
     }
 
-    /// Saves the keys of the members for the next process, which must recognise them before it has opened its Raft log.
+    /// Saves the keys of the members for the next process, which must recognise them before it has
+    /// opened its Raft log.
     pub(crate) fn remember_members(&self, state: &ClusterState) -> Result<(), StorageError> {
         let members = state
             .nodes()
@@ -436,8 +443,8 @@ impl Credentials {
         certified.is_some_and(|certified| needs_reissue(&certified.certificate, now))
     }
 
-    /// Returns when the certificate is due for renewal. The jitter derives from the key, so that nodes renew at
-    /// different times.
+    /// Returns when the certificate is due for renewal. The jitter derives from the key, so that
+    /// nodes renew at different times.
     pub(crate) fn renews_at(&self) -> UnixMillis {
         let known = self.known.load();
         let state = self.state();
@@ -462,7 +469,8 @@ impl Credentials {
         }
     }
 
-    /// Returns a new introduction of this node's token for the newest CA, if the recorded one is for the previous CA.
+    /// Returns a new introduction (the CA certificate, signed with this node's token) for the
+    /// newest CA, if the recorded introduction is for the previous CA.
     pub(crate) fn outdated_introduction(&self) -> Option<(TokenId, Authority, Vec<u8>)> {
         let known = self.known.load();
         let state = self.state();

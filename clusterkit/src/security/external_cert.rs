@@ -21,7 +21,7 @@ struct Files {
     certificate: PathBuf,
     key: PathBuf,
     last_good: Option<(Vec<u8>, Vec<u8>)>,
-    /// Why they cannot be used now.
+    /// The reason why the files cannot be used now.
     reason: Option<String>,
 }
 
@@ -96,7 +96,7 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
     else {
         return;
     };
-    // `load` has installed what they contained at start-up.
+    // `load` has already installed what the files contained at start-up.
     if let Some(Ok(certificate)) = files.reload() {
         credentials.keyring().show_to_clients(certificate);
     }

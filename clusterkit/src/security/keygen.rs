@@ -1,4 +1,5 @@
-//! Generates keys and tokens. In a simulation, their seeds come from its source of randomness.
+//! Generates keys and tokens. In a simulation, their seeds come from the simulator's source of
+//! randomness.
 
 use clusterkit_core::security::Grant;
 use clusterkit_tls::{KeyError, NodeKey, Token};

@@ -56,7 +56,8 @@ impl SecurityManager {
         }
     }
 
-    /// Sends a request to the other live members in turn, the leader first. Returns the first successful response.
+    /// Sends a request to the other live members in turn, the leader first. Returns the first
+    /// successful response.
     pub(crate) async fn send_to_any_member(
         &self,
         view: &View,

@@ -1,6 +1,8 @@
-//! The background loop of a secured node: renews its certificate, fetches the CA key, and records its token.
+//! The background loop of a secured node: renews its certificate, fetches the CA key, and records
+//! its token.
 //!
-//! It also has the serving side of those requests, and authenticates joining nodes. `ca.rs` rotates the CA.
+//! This file also serves other nodes' requests for certificates and for the CA key, and
+//! authenticates joining nodes. `ca.rs` rotates the CA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,8 +160,8 @@ impl SecurityManager {
         renewed.and(shared).and(ended)
     }
 
-    /// Records the CA and the token of this node in the Raft log, if they are new. Returns whether the cluster is
-    /// secured.
+    /// Records the CA and the token of this node in the Raft log, if they are new. Returns whether
+    /// the cluster is secured.
     async fn record(&self, credentials: &Credentials, view: &View) -> Result<bool, String> {
         let to_text = |error: ProposeError| describe(&error);
         let at = self.clock.wall();
@@ -188,8 +190,9 @@ impl SecurityManager {
     /// Renews the certificate of this node, and then the introduction of its token.
     pub(crate) async fn renew(&self, credentials: &Credentials, view: &View) -> Result<(), String> {
         let at = self.clock.wall();
-        // An issuer with a wrong clock repeats the defect. So `needs_reissue` is not part of
-        // `renews_at`, and is retried only at the next regular check.
+        // An issuer with a wrong clock would issue another defective certificate. So
+        // `needs_reissue` is not part of `renews_at`, and the reissue is retried only at the next
+        // regular check.
         if credentials.renews_at() <= at || credentials.needs_reissue(at) {
             let kind = RpcKind::Certificate;
             let public = credentials.key().public();
@@ -238,7 +241,8 @@ impl SecurityManager {
         kept.map_err(|error| describe(&error))
     }
 
-    /// Gets the first certificate of a node that was just admitted, from one of the members at `addresses`.
+    /// Gets the first certificate of a node that was just admitted, from one of the members at
+    /// `addresses`.
     pub(crate) async fn first_certificate(&self, addresses: &[Arc<str>]) -> Result<(), String> {
         let Some(credentials) = &self.credentials else {
             return Ok(());
@@ -254,7 +258,8 @@ impl SecurityManager {
         Ok(())
     }
 
-    /// Handles a request for a certificate, or about the CA. `last_contact` is that of this node with the leader.
+    /// Handles a request for a certificate, or about the CA. `last_contact` is when this node last
+    /// had contact with the leader.
     pub(crate) async fn handle_request(
         &self,
         proof: &Proof,
@@ -309,8 +314,8 @@ impl SecurityManager {
         Ok(key.key().private_key().into())
     }
 
-    /// Records the CA and the token of the cluster that this node has just bootstrapped. Only then can other nodes
-    /// join.
+    /// Records the CA and the token of the cluster that this node has just bootstrapped. Only then
+    /// can other nodes join.
     pub(crate) async fn record_bootstrap(&self) -> Result<(), String> {
         let Some(credentials) = &self.credentials else {
             return Ok(());

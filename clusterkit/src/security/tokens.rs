@@ -1,4 +1,5 @@
-//! Creates and revokes tokens. The Raft log has their public part; `credentials/authenticate.rs` checks them.
+//! Creates and revokes tokens. The Raft log has their public part; `credentials/authenticate.rs`
+//! checks them.
 
 use std::sync::Arc;
 use std::time::Duration;

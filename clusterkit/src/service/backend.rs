@@ -98,12 +98,13 @@ impl Backend for NodeBackend {
             Access::Anonymous { .. } => Access::Anonymous {
                 may_read: reception.open_reads,
             },
-            // Only a node that hears no leader may need the Raft log of a member that it does not know.
+            // A node needs Raft messages from a member that it does not know yet only while it
+            // hears from no leader.
             Access::Known(Principal::Newer(member)) if self.inner.ownership.has_lease() => {
                 let text = format!("this node has a leader, and does not know member {member}");
                 Access::Later(text)
             }
-            // This node has the newest tokens.
+            // A node with a lease already knows the newest tokens, so a later retry would not help.
             Access::Later(reason) if self.inner.ownership.has_lease() => {
                 Access::Unauthenticated(reason)
             }
@@ -189,12 +190,13 @@ impl Backend for NodeBackend {
     }
 
     fn unready_because(&self) -> Option<String> {
-        // Not part of `is_ready`: an application may wait for that before it continues the restore.
+        // This is not part of `is_ready`, because an application may wait for readiness before it
+        // continues the restore.
         let restoring = || {
             RestoreMarker::of(&self.inner.view().state)
                 .map(|_| "a restore is unfinished: replicated partitions serve no requests")
         };
-        // A load balancer must drop a leaving node before that stops responding.
+        // A load balancer must drop a leaving node before the node stops responding.
         let stopping = || {
             self.inner
                 .alarms
@@ -375,7 +377,7 @@ impl Backend for NodeBackend {
     async fn join(&self, join: JoinDocument) -> Result<JoinReplyDocument, Problem> {
         let node = join.node;
         let id = NodeId::new(&node.id).map_err(|error| invalid(&error))?;
-        // The Go releases send the port inside `ip`, and then 0 beside it.
+        // The Go releases include the port in `ip`, and then send 0 as `port`.
         let address = match node.port {
             0 => node.ip.clone(),
             port => format!("{}:{port}", node.ip),
@@ -383,7 +385,7 @@ impl Backend for NodeBackend {
         let fixed = |field: &str, text: &str| {
             HostPort::parse_fixed(field, text).map_err(|error| invalid(&error))
         };
-        // An address that means every interface is taken to be on this machine.
+        // A wildcard address is assumed to refer to this machine.
         let here = fixed("address", &self.inner.local.spec.address)?;
         let address = fixed("node.ip", &address)?.on(&here.host);
         let mut services = BTreeMap::new();

@@ -9,8 +9,8 @@ use clusterkit_http::client::{ClientLimits, HttpClient};
 use crate::admin::Admin;
 
 impl Admin<'_> {
-    /// Returns a client that backs up this cluster to a directory, or restores a backup into it. It sends its requests
-    /// to this node, and needs no token.
+    /// Returns a client that backs up this cluster to a directory, or restores a backup into it. It
+    /// sends its requests to this node, and needs no token.
     ///
     /// # Examples
     /// ```
@@ -38,11 +38,11 @@ impl Admin<'_> {
         }
     }
 
-    /// Compares the replicas of each partition of `clusterkit-replica`: see [`BackupClient::verify_replicas`], which can
-    /// also report its progress.
+    /// Compares the replicas of each partition of `clusterkit-replica`: see
+    /// [`BackupClient::verify_replicas`], which can also report its progress.
     ///
     /// # Errors
-    /// As that function.
+    /// The same as for `BackupClient::verify_replicas`.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.

@@ -19,7 +19,8 @@ use crate::config::options::{Protection, Settings};
 use crate::error::StartError;
 use crate::member::codec::decode;
 
-/// Binds the port of the node. If a process on a copy of the data directory `disk` has the port, the error says so.
+/// Binds the port of the node. If the port is held by a process that runs on a copy of the data
+/// directory `disk`, the error says so.
 pub(crate) async fn bind(
     settings: &Settings,
     storage: &dyn Storage,
@@ -39,7 +40,8 @@ pub(crate) async fn bind(
     })
 }
 
-/// Refuses a host name that has bound `server` to the loopback interface, although seeds are on other machines.
+/// Refuses a host name that has bound `server` to the loopback interface, although seeds are on
+/// other machines.
 async fn check_reachable(settings: &Settings, server: &Server) -> Result<(), StartError> {
     let bound = server.local_addr().ip();
     let listen = &settings.listen;
@@ -62,8 +64,9 @@ async fn check_reachable(settings: &Settings, server: &Server) -> Result<(), Sta
     )))
 }
 
-/// Lets `server` listen on the peer address too. An address that cannot be bound is no error: a proxy or NAT may
-/// forward it to the node's port, and the leader checks that before it admits the node.
+/// Lets `server` listen on the peer address too. An address that cannot be bound is no error: a
+/// proxy or NAT may forward it to the node's port, and the leader checks that before it admits the
+/// node.
 pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secured: bool) -> Server {
     let Some(peer) = &settings.peer_address else {
         return server;
@@ -115,7 +118,8 @@ pub(crate) async fn add_inbox(
     Ok(server)
 }
 
-/// Returns the node that listens on the port `address`, if there is one. Every node serves HTTP there.
+/// Returns the node that listens at `address`, if there is one. Every node serves HTTP on its port,
+/// whatever its peer transport is.
 async fn identify_listener(settings: &Settings, address: &str) -> Option<Peer> {
     let transport = HttpTransport::over(&settings.environment.network, &ClientLimits::default());
     let peer = PeerAddress::seed(address);

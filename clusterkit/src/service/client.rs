@@ -11,11 +11,12 @@ use clusterkit_http::client::{ClientLimits, HttpClient};
 use crate::node::ClusterKit;
 
 impl ClusterKit {
-    /// Returns a client for the application's services on all nodes. It sends each call to the node that serves the
-    /// key, and retries where that is safe. It takes the topology from this node, without requests.
+    /// Returns a client for the application's services on all nodes. It sends each call to the node
+    /// that serves the key, and retries where that is safe. It takes the topology from this node,
+    /// without requests.
     ///
-    /// The client keeps a handle of this node. Its [typed calls](clusterkit_client::typed) and its [HTTP client](Client::http) have
-    /// the identity of this node, so they need no token.
+    /// The client keeps a handle of this node. Its [typed calls](clusterkit_client::typed) and its
+    /// [HTTP client](Client::http) have the identity of this node, so they need no token.
     ///
     /// # Examples
     /// ```
@@ -67,7 +68,7 @@ impl TopologySource for OfNode {
     }
 }
 
-/// The topologies of a node after an epoch.
+/// A feed of the node's topologies that are newer than an epoch.
 struct Changes(ClusterKit, Epoch);
 
 #[async_trait]

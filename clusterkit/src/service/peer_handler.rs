@@ -1,4 +1,5 @@
-//! Dispatches the requests of peers to Raft, discovery, security, the application, or the member in `driver/mod.rs`.
+//! Dispatches the requests of peers to Raft, discovery, security, the application, or the member in
+//! `driver/mod.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,7 @@ use crate::peers::{clocks, slow_nodes};
 use crate::planning::balancer;
 use crate::rt::runtime::run_on;
 
-/// The pause in which a supervisor usually restarts a node that was refused.
+/// The usual delay before a supervisor restarts a node that was refused.
 const RESTART_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Handles the requests of peers.
@@ -45,7 +46,8 @@ impl PeerHandler for Peers {
                 } else {
                     Some(decode(kind, &body)?)
                 };
-                // Only a node on Raft searches for its cluster. Unless it is refused, it joins, and waits for the Raft log.
+                // Only a node on Raft searches for its cluster. If this cluster on another control
+                // plane did not refuse it, it would join and then wait for a Raft log.
                 let searches =
                     |greeting: &Greeting| matches!(greeting.standing, SearchState::Looking { .. });
                 if self.0.settings.engine.is_some() && request.as_ref().is_some_and(searches) {
@@ -81,11 +83,12 @@ impl PeerHandler for Peers {
                 }
             }
             RpcKind::Probe => {
-                // With a stalled disk, this node may not learn of a new leader. That one must be free to mark it down.
+                // With a stalled disk, this node may not learn of a new leader. The new leader must
+                // be free to mark this node down.
                 if self.0.health.borrow().raft_stalled {
                     return Err(unavailable("the disk of this node is stalled"));
                 }
-                // The same holds without the external log.
+                // The same holds while the external log is unavailable.
                 if let Some(outage) = self.0.raft.try_control().and_then(Control::outage) {
                     return Err(unavailable(&outage));
                 }
@@ -153,8 +156,8 @@ impl PeerHandler for Peers {
 }
 
 impl Peers {
-    /// Waits for `response`, but does not delay a shutdown. Only for long polls and measurements: the error tells the
-    /// sender that its request had no effect.
+    /// Waits for `response`, but does not delay a shutdown. Use it only for long polls and
+    /// measurements, because the error tells the sender that its request had no effect.
     async fn unless_stopped<T>(&self, response: impl Future<Output = T>) -> Result<T, PeerError> {
         let response = self.0.local.stop.run_until_cancelled(response).await;
         response.ok_or_else(|| unavailable("stopping"))
@@ -203,7 +206,8 @@ impl Peers {
         }
     }
 
-    /// Shows a node in the status whose join is refused again and again. It has no status of its own.
+    /// Reports in the status that the join of `node` is refused repeatedly. The refused node has no
+    /// status of its own.
     fn record_refusal(&self, node: &NodeId, reply: &JoinReply) {
         if let JoinReply::Refused { reason, .. } = reply {
             let notice = Notice::new("join", format!("the cluster keeps refusing {node}"))
@@ -216,7 +220,8 @@ impl Peers {
         }
     }
 
-    /// Returns whether the sender could join this cluster, and so may speak for another one.
+    /// Returns whether the sender could join this cluster. Such a sender is trusted to report that
+    /// another cluster exists.
     fn holds_join_token(&self, proof: &Proof) -> bool {
         match (&self.0.security.credentials, proof) {
             (None, _) => true,
@@ -227,8 +232,9 @@ impl Peers {
         }
     }
 
-    /// Lets the member decide about `request`, but admits no outdated build as a new node, and invites no replaced node
-    /// back whose data may be needed.
+    /// Lets the `Member` decide on `request`, with two exceptions. An outdated build is not
+    /// admitted as a new node, and a replaced node whose data may be needed is not invited to join
+    /// again.
     async fn admit(&self, request: JoinRequest, build: JoinVersions) -> JoinReply {
         let member = request.member;
         if member.is_none()
@@ -267,8 +273,8 @@ impl Peers {
         PeerError::Refused { reason }
     }
 
-    /// Returns whether the sender of `greeting` is the node that it describes. A removed node gets a response, but its
-    /// greeting is ignored.
+    /// Returns whether the sender of `greeting` is the node that it describes. A removed node gets
+    /// a response, but its greeting is ignored.
     fn trusts(&self, proof: &Proof, greeting: &Greeting) -> bool {
         let (Some(credentials), Proof::Key(proof)) = (&self.0.security.credentials, proof) else {
             return true;
@@ -285,7 +291,7 @@ impl Peers {
         }
     }
 
-    /// Refuses a request in the name of another member than the one that sends it.
+    /// Refuses a request that claims to be from the member `from` if another sender has sent it.
     fn check_sender(&self, proof: &Proof, from: RaftId) -> Result<(), PeerError> {
         let state = self.0.raft.try_control().map(|control| control.view());
         let state = state.map_or_else(Arc::default, |view| Arc::clone(&view.state));
@@ -299,7 +305,8 @@ impl Peers {
     }
 }
 
-/// Passes a message of the application on another member to the [`Answerer`](crate::options::Answerer) of its protocol.
+/// Passes a message of the application on another member to the
+/// [`Answerer`](crate::options::Answerer) of its protocol.
 async fn handle_app_message(
     inner: &Inner,
     from: RaftId,
@@ -314,7 +321,7 @@ async fn handle_app_message(
         return Err(unavailable("this node is not a member"));
     }
     inner.delays.count_bytes(message.len());
-    // A message on a link is on that runtime already.
+    // A message that arrived on a link is already being handled on the runtime for messages.
     let answering = async move { answerer.answer(from, message).await };
     let response = run_on(&inner.runtimes.messages, answering).await;
     response

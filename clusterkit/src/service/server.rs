@@ -1,4 +1,5 @@
-//! Serves the port of the node, which `bind.rs` binds. The endpoints are in `clusterkit_http::routes`.
+//! Serves the port of the node, which `bind.rs` binds. The endpoints are in
+//! `clusterkit_http::routes`.
 
 use std::sync::Arc;
 
@@ -99,7 +100,7 @@ impl Handler for NodeHandler {
     }
 
     fn links_on(&self, head: &Request) -> Option<Handle> {
-        // A sender keeps the links of messages apart from the others.
+        // A sender uses separate links for application messages and for other requests.
         let runtime = if head.path().ends_with(RpcKind::Program.as_str()) {
             &self.inner.runtimes.messages
         } else {
@@ -109,7 +110,8 @@ impl Handler for NodeHandler {
     }
 
     fn multiplexes_on(&self) -> Option<Handle> {
-        // Forwarded requests are the application's, and then need no hop between the runtimes.
+        // Forwarded requests are for the application. On its runtime, they need no hop between
+        // runtimes.
         Some(self.inner.runtimes.program.clone())
     }
 

@@ -1,4 +1,5 @@
-//! The status of the cluster as this node sees it: core's rules, applied to the state and to what only this process knows.
+//! The status of the cluster as this node sees it: core's rules, applied to the state and to what
+//! only this process knows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +21,16 @@ use crate::node::inner::Inner;
 use crate::telemetry::findings::FindingLog;
 use crate::telemetry::notices::earlier;
 
-/// How often the log and the watchers look at the status.
+/// How often the findings log and the watchers poll the status.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the log does so while the state stays the same. Some findings depend on the time.
+/// How often the findings log polls the status while the state stays the same. Some findings depend
+/// on the time.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl ClusterKit {
-    /// Returns how the cluster is, as far as this node knows: the findings and the verdict that `clusterkit status` shows.
+    /// Returns the status of the cluster, as far as this node knows: the findings and the verdict
+    /// that `clusterkit status` shows.
     ///
     /// Each call looks at all partitions. See [`status`](crate::status) for an example.
     #[must_use]
@@ -35,8 +38,9 @@ impl ClusterKit {
         self.inner.status(&self.inner.view(), &self.inner.votes())
     }
 
-    /// Waits until a finding of `known` has ended, or has another severity or subject, or until there is a new one. Returns
-    /// the new status. A change that lasts for less than a second may be missed.
+    /// Waits until a finding of `known` has ended or has changed its severity or subject, or until
+    /// there is a new finding. Returns the new status. A change that lasts for less than a second
+    /// may be missed.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -56,15 +60,16 @@ impl ClusterKit {
         }
     }
 
-    /// Returns a summary of [`status`](Self::status), with the nodes that are down or unhealthy. It is `Healthy` only if the
-    /// verdict is, `Critical` if that is `unavailable`, and otherwise `Degraded`.
+    /// Returns a summary of [`status`](Self::status), with the nodes that are down or unhealthy.
+    /// The summary is `Healthy` only if the verdict is `healthy`, `Critical` if the verdict is
+    /// `unavailable`, and otherwise `Degraded`.
     #[must_use]
     pub fn health(&self) -> ClusterHealth {
         let view = self.inner.view();
         let mut health = view.state.health().clone();
         planted!(HealthIgnoresFindings => return health);
         health.status = match self.inner.status(&view, &self.inner.votes()).verdict {
-            // A node without data may be down.
+            // Even with a healthy verdict, a node without data may be down.
             Verdict::Healthy => health.status,
             Verdict::Moving | Verdict::Degraded => HealthStatus::Degraded,
             Verdict::Unavailable => HealthStatus::Critical,
@@ -134,7 +139,8 @@ impl Inner {
         }
     }
 
-    /// Returns the members that have not responded to this node, if that has long been without a leader.
+    /// Returns the members that have not responded to this node, if this node has been without a
+    /// leader for a long time.
     fn silent_members(&self, view: &View) -> Vec<RaftId> {
         let Some(me) = self.local.raft_id().filter(|_| self.silence() > HOLD) else {
             return Vec::new();
@@ -149,7 +155,8 @@ impl Inner {
     fn status(&self, view: &View, votes: &Votes) -> Status {
         let mut votes = votes.clone();
         if self.external_log().is_some() {
-            // The standbys of an external log do not limit the failures: any member can lead.
+            // With an external log, the standbys do not limit how many failures the cluster
+            // survives, because any member can lead.
             votes.standbys.clear();
         }
         let mut notices = self.own_notices(&view.state);

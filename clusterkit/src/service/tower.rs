@@ -1,5 +1,6 @@
-//! Integration with `tower` services, such as those of axum and tonic: [`OwnerLayer`] routes each request to the node
-//! that owns its key, and [`ClusterKit::serve`] serves requests on the port of the cluster.
+//! Integration with `tower` services, such as those of axum and tonic: [`OwnerLayer`] routes each
+//! request to the node that owns its key, and [`ClusterKit::serve`] serves requests on the port of
+//! the cluster.
 
 mod body;
 mod by_owner;
@@ -46,7 +47,7 @@ const BODY_MAX_BYTES: usize = 16 << 20;
 /// The longest delay before forwarding is retried. Most responses come sooner.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// A lookup by a string would parse the name for each request.
+/// Parsed in advance, because a lookup by a string would parse the header name for each request.
 static FORWARDED_NAME: HeaderName = HeaderName::from_static(FORWARDED);
 static RELAY_NAME: HeaderName = HeaderName::from_static(RELAY);
 
@@ -54,28 +55,32 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
 /// Sends each request to the node that owns its key.
 ///
-/// - On the owner, the request runs under [`ClusterKit::guard`]: a planned change of the owner waits for it, but for a
-///   `GET` or `HEAD`, which may be a long poll, only up to 1 s. The next owner then gets that request again, and must respond
-///   within `handover_deadline`. When the ownership has ended, the handler is dropped, and
-///   the client gets status 504. The handler finds the ownership as
-///   [`OwnedKey`] in the extensions of the request.
-/// - A response of unknown length or an upgraded connection ends with the ownership: see [`OwnedKey::releasing`].
-/// - Another node is a reverse proxy. It forwards the request, and streams bodies and upgraded connections, also
-///   WebSockets over HTTP/2, in both directions.
-///   It waits for the response as long as it can reach the owner. If the owner
-///   changes meanwhile, a request that was not sent yet goes to the new owner, and one that was sent gets status 504
-///   unless its response begins within 1 s. So does a request whose forwarding node has been cut off from the cluster
-///   for three leases. While the link to the owner is broken, requests go through a third node.
-/// - A request that was forwarded to the wrong node gets status 421 with the address of the owner in the header
-///   `x-clusterkit-owner`, and a gRPC request the status `UNAVAILABLE` with this header. The forwarding node then
-///   retries, for up to 5 s.
-/// - Status 429 or 503 from the inner service promises that the request had no effect, so clients retry it. The layer
-///   adds the header `x-clusterkit-no-effect`, by which they tell it from a proxy's.
-/// - The node that the client has reached appends an element to the header `Forwarded`, even if it is the owner.
+/// - On the owner, the request runs under [`ClusterKit::guard`], so a planned change of the owner
+///   waits for it. For a `GET` or `HEAD`, which may be a long poll, the change waits for at most 1
+///   s. The request is then sent again to the next owner, which must respond within
+///   `handover_deadline`. When the ownership has ended, the handler is dropped, and the client gets
+///   status 504. The handler finds the ownership as [`OwnedKey`] in the extensions of the request.
+/// - A response of unknown length or an upgraded connection ends with the ownership: see
+///   [`OwnedKey::releasing`].
+/// - Any other node acts as a reverse proxy. It forwards the request, and streams bodies and
+///   upgraded connections, including WebSockets over HTTP/2, in both directions. It waits for the
+///   response as long as it can reach the owner. If the owner changes meanwhile, a request that was
+///   not sent yet goes to the new owner, and a request that was already sent gets status 504 unless
+///   its response begins within 1 s. The same happens to a request whose forwarding node has been
+///   cut off from the cluster for three leases. While the link to the owner is broken, requests go
+///   through a third node.
+/// - A request that was forwarded to the wrong node gets status 421 with the address of the owner
+///   in the header `x-clusterkit-owner`, and a gRPC request the status `UNAVAILABLE` with this
+///   header. The forwarding node then retries, for up to 5 s.
+/// - Status 429 or 503 from the inner service promises that the request had no effect, so clients
+///   retry it. The layer adds the header `x-clusterkit-no-effect`, so that clients can tell this
+///   response from the same status sent by a proxy.
+/// - The node that the client has reached appends an element to the header `Forwarded`, even if it
+///   is the owner.
 /// - A request without a key runs where it arrives, without an [`OwnedKey`].
 ///
-/// On the cluster port, the layer works under axum's `nest`. On the application's own port, see `keep_prefix` (feature
-/// `axum`).
+/// On the cluster port, the layer works under axum's `nest`. On the application's own port, see
+/// `keep_prefix` (feature `axum`).
 ///
 /// # Examples
 /// A counter for each name, on one port with the cluster. Any node accepts any request.
@@ -139,9 +144,9 @@ impl fmt::Debug for OwnerLayer {
 }
 
 impl OwnerLayer {
-    /// Returns a layer whose key is a part of the path, decoded as axum's `Path` does it. Parts are counted from 0:
-    /// with 1, the key of `/carts/ann` and of `/carts/ann/items/7` is `ann`. So everything about one cart has one
-    /// owner.
+    /// Returns a layer whose key is a part of the path, decoded as axum's `Path` does it. Parts are
+    /// counted from 0: with 1, the key of `/carts/ann` and of `/carts/ann/items/7` is `ann`. So
+    /// everything about one cart has one owner.
     pub fn by_segment(node: &ClusterKit, index: usize) -> Self {
         Self::by(node, move |request| {
             let mut segments = request.uri.path().strip_prefix('/')?.split('/');
@@ -150,8 +155,8 @@ impl OwnerLayer {
         })
     }
 
-    /// Returns a layer that finds the key of a request with `key`. The path and the query in [`Parts`] are still
-    /// escaped: decode them, or one key can have two owners.
+    /// Returns a layer that finds the key of a request with `key`. The path and the query in
+    /// [`Parts`] are still escaped: decode them, or one key can have two owners.
     pub fn by(
         node: &ClusterKit,
         key: impl Fn(&Parts) -> Option<Vec<u8>> + Send + Sync + 'static,
@@ -170,10 +175,11 @@ impl OwnerLayer {
         }
     }
 
-    /// Forwards requests to the address that each node announces with [`Options::service`](crate::Options::service)
-    /// under `name`: for applications with a port of their own. By default, requests go to the port of the cluster.
-    /// gRPC requests are forwarded only there: with a separate port, a node that is not the owner responds with
-    /// `UNAVAILABLE` and names the owner. A secured cluster does not encrypt these requests.
+    /// Forwards requests to the address that each node announces with
+    /// [`Options::service`](crate::Options::service) under `name`: for applications with a port of
+    /// their own. By default, requests go to the port of the cluster. gRPC requests are forwarded
+    /// only there: with a separate port, a node that is not the owner responds with `UNAVAILABLE`
+    /// and names the owner. A secured cluster does not encrypt these requests.
     #[must_use]
     pub fn service(mut self, name: &str) -> Self {
         self.service = Some(Arc::from(name));
@@ -186,18 +192,19 @@ impl OwnerLayer {
         self
     }
 
-    /// Responds with status 307 and the owner's address instead of forwarding: for clients that can reach every node.
-    /// The address is that of [`service`](Self::service), or else the cluster port. Upgrades and gRPC calls are not
-    /// redirected, because their clients do not follow.
+    /// Responds with status 307 and the owner's address instead of forwarding: for clients that can
+    /// reach every node. The address is that of [`service`](Self::service), or else the cluster
+    /// port. Upgrades and gRPC calls are not redirected, because their clients do not follow.
     #[must_use]
     pub const fn redirect(mut self) -> Self {
         self.redirects = true;
         self
     }
 
-    /// Forwards a request from the application's own port with the prefix that axum's `nest` has removed: for applications
-    /// that serve the same router on the cluster port. By default, the cluster port gets the path that this layer sees.
-    /// [`service`](Self::service) implies it.
+    /// Forwards a request from the application's own port with the prefix that axum's `nest` has
+    /// removed. Use this if the application serves the same router on the cluster port. By default,
+    /// the cluster port gets the path that this layer sees. [`service`](Self::service) implies this
+    /// setting.
     #[cfg(feature = "axum")]
     #[must_use]
     pub const fn keep_prefix(mut self) -> Self {
@@ -218,8 +225,8 @@ impl OwnerLayer {
         self.service.is_none() && self.streams.limits_bodies.load(Ordering::Relaxed)
     }
 
-    /// Returns the id and the address of the owner of `partition`. That can be this node, when it has become the owner
-    /// since the request arrived.
+    /// Returns the id and the address of the owner of `partition`. That can be this node, when it
+    /// has become the owner since the request arrived.
     fn owner(&self, partition: PartitionId) -> Option<(String, String)> {
         let owner = self.node.primary(partition)?;
         Some((owner.id.to_string(), self.address_of(&owner)?.to_owned()))
@@ -246,7 +253,7 @@ impl OwnerLayer {
             (None, None) => "http:",
         };
         let target = head.uri.path_and_query()?;
-        // As bytes, because the target need not be ASCII.
+        // Convert from bytes, because the target need not be ASCII.
         let location = format!("{scheme}//{address}{target}").into_bytes();
         let location = HeaderValue::try_from(location).ok()?;
         // Our clients follow the header with the owner, and read the epoch in the error document.
@@ -291,8 +298,9 @@ impl OwnerLayer {
     }
 }
 
-/// Restores the prefix that a router has removed for a nested service: the owner's router will remove it again. Other
-/// changes of the target stay, because a middleware may have changed the body with it.
+/// Restores the prefix that a router has removed for a nested service, because the owner's router
+/// will remove it again. Other changes of the request target are kept, because a middleware may
+/// have changed the body to match them.
 fn restore_prefix(head: &mut Parts, received: Option<Uri>) {
     let path = head.uri.path();
     let has_prefix = |original: &Uri| {

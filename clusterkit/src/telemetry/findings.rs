@@ -7,13 +7,15 @@ use clusterkit_core::status::{Finding, Severity};
 use clusterkit_core::text::escaped;
 use clusterkit_core::time::Instant;
 
-/// A finding must hold, or be gone, for so long. An election and an ordinary restart then write no line.
+/// How long a finding must hold, or be gone, before it is logged. This way, an election or an
+/// ordinary restart writes no line.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(2);
 
 /// Findings with these codes have no subject that tells them apart.
 const CODES_OF_MANY_CAUSES: [&str; 3] = ["setting", "application", "paused"];
 
-/// What stays the same while a finding holds for one node or token. Its text and its other subjects may change.
+/// The identity of a finding: the parts that stay the same while it holds for one node or token.
+/// Its text and its other subjects may change.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     code: String,
@@ -41,7 +43,8 @@ impl FindingLog {
         entries.all(|entry| entry.logged.is_some() && entry.last_seen == self.updated_at)
     }
 
-    /// Takes the `findings` that hold `now`. Without a quorum, the status lacks most of those that may still hold.
+    /// Updates the log with the `findings` that hold `now`. Without a quorum, no finding is logged
+    /// as ended, because the status then lacks most of the findings that may still hold.
     pub(crate) fn update(&mut self, findings: &[Finding], has_quorum: bool, now: Instant) {
         self.updated_at = now;
         for finding in findings {

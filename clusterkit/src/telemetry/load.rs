@@ -1,4 +1,5 @@
-//! The metrics about load: each node's totals from its `meter`, and what the leader knows of the balance.
+//! The metrics about load: each node's totals from its `meter`, and what the leader knows of the
+//! balance.
 //!
 //! No metric has a label for a partition or a key.
 
@@ -11,7 +12,8 @@ use crate::telemetry::meter::Meter;
 /// What this node has found and done as the leader.
 #[derive(Debug)]
 pub(crate) struct LoadMetrics {
-    /// The load of the busiest node and its lower bound, in permille. `None` unless this node is the leader.
+    /// The load of the busiest node and its lower bound, in permille. `None` unless this node is
+    /// the leader.
     imbalance: Mutex<Option<(u32, u32)>>,
     steps: Counters,
 }

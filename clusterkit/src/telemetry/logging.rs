@@ -2,8 +2,8 @@
 //! cluster is healthy.
 //!
 //! The Raft library logs a warning for every message that fails, including messages to a node that
-//! is just starting. [`for_node`] drops these lines unless the application enables `openraft=debug`. If
-//! a failure matters to the cluster, the node logs a line of its own.
+//! is just starting. [`for_node`] drops these lines unless the application enables
+//! `openraft=debug`. If a failure matters to the cluster, the node logs a line of its own.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -29,7 +29,8 @@ pub(crate) fn count_dropped_line() {
 /// The log target of the Raft library.
 const RAFT: &str = "openraft";
 
-/// Returns the subscriber for the threads of a node: that of the caller, without the noise of the Raft library.
+/// Returns the subscriber for the threads of a node: the caller's subscriber, without the noise of
+/// the Raft library.
 pub(crate) fn for_node() -> Dispatch {
     let log = dispatcher::get_default(Clone::clone);
     if tracing::enabled!(target: RAFT, Level::DEBUG) {
@@ -38,8 +39,9 @@ pub(crate) fn for_node() -> Dispatch {
     Dispatch::new(WithoutRaft(log))
 }
 
-/// The parts of the Raft library whose errors are harmless: a heartbeat while the node stops, and a membership change
-/// that the end of a leadership interrupts. `clusterkit-raft` reports the other failed changes itself.
+/// The parts of the Raft library whose errors are harmless: a heartbeat while the node stops, and a
+/// membership change that the end of a leadership interrupts. `clusterkit-raft` reports the other
+/// failed changes itself.
 const HARMLESS: [&str; 2] = [
     "openraft::core::heartbeat",
     "openraft::raft::api::management",
@@ -79,7 +81,8 @@ impl Subscriber for WithoutRaft {
     }
 
     fn event(&self, event: &Event<'_>) {
-        // `tracing_subscriber::fmt` panics if it can write neither the line nor its complaint about that.
+        // `tracing_subscriber::fmt` panics if it can write neither the line nor its own error
+        // message about the failed write.
         if catch_unwind(AssertUnwindSafe(|| self.0.event(event))).is_err() {
             count_dropped_line();
         }
@@ -105,8 +108,8 @@ impl Subscriber for WithoutRaft {
 /// An event that is older than this when the node learns of it happened while the node was away.
 const OLD: Duration = Duration::from_secs(5);
 
-/// Logs events of the cluster. Every node logs every event. If one is old at the time `now`, the line
-/// says how long ago it happened. Partitions that were lost together have one line.
+/// Logs events of the cluster. Every node logs every event. If an event is old at the time `now`,
+/// the line says how long ago it happened. Partitions that were lost together share one line.
 pub(crate) fn tell(events: &[Arc<ClusterEvent>], state: &ClusterState, now: UnixMillis) {
     let is_lost = |event: &ClusterEvent| matches!(event.kind, EventKind::PartitionLost(_));
     for same in events.chunk_by(|a, b| is_lost(a) && is_lost(b) && a.index == b.index) {

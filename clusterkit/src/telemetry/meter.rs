@@ -1,7 +1,8 @@
-//! [`Meter`]: counts the work of this node by partition. `node/work.rs` and `node/load.rs` feed it, and the leader takes
-//! its reports through `planning/balancer.rs`.
+//! [`Meter`]: counts the work of this node by partition. `node/work.rs` and `node/load.rs` feed it,
+//! and the leader takes its reports through `planning/balancer.rs`.
 //!
-//! A request costs three atomic additions. Whatever costs more is done for every request only until there are many.
+//! A request costs three atomic additions. More expensive measurements are taken for the first
+//! requests of an interval, and after that only for a sample.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -17,8 +18,8 @@ use clusterkit_core::time::Instant;
 /// Counters are allocated for this many partitions at once, when the first of them has work.
 const CHUNK: usize = 256;
 
-/// In each interval, so many requests of a partition are timed, and so many keys of the node are looked at. After that,
-/// one in [`SAMPLED`] is.
+/// In each interval, the first `TIMED_FIRST` requests of a partition are timed, and the first
+/// `KEYS_FIRST` keys of the node are counted. After that, one in [`SAMPLED`] is.
 const TIMED_FIRST: u64 = 64;
 const KEYS_FIRST: u64 = 1_024;
 const SAMPLED: u64 = 16;
@@ -34,7 +35,8 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Counts a request. Returns for how many requests its time stands: 0 if it is not to be timed.
+    /// Counts a request. Returns the number of requests that its time represents, or 0 if it is not
+    /// to be timed.
     pub(crate) fn begin(&self) -> u64 {
         weight(self.requests.fetch_add(1, Relaxed), TIMED_FIRST)
     }
@@ -50,7 +52,8 @@ impl Counters {
     }
 }
 
-/// Returns for how many calls the one with this `number` stands. The golden ratio keeps periodic calls from hiding.
+/// Returns the number of calls that the call with this `number` represents. Hashing with the golden
+/// ratio keeps periodic calls from escaping the sample.
 const fn weight(number: u64, first: u64) -> u64 {
     match number.wrapping_mul(0x9e37_79b9_7f4a_7c15) {
         _ if number < first => 1,
@@ -77,7 +80,7 @@ pub(crate) struct Stored {
     pub(crate) capacity: Option<u64>,
 }
 
-/// What the earlier intervals have left.
+/// The data that is kept from earlier intervals.
 #[derive(Debug)]
 struct Reported {
     at: Instant,
@@ -102,7 +105,8 @@ impl Meter {
         }
     }
 
-    /// Returns the counters of `partition`, unless no cluster can have it.
+    /// Returns the counters of `partition`, or `None` if its id is beyond the maximum number of
+    /// partitions.
     pub(crate) fn of(&self, partition: PartitionId) -> Option<&Counters> {
         let chunk = self.chunks.get(partition.index() / CHUNK)?;
         let chunk = chunk.get_or_init(|| (0..CHUNK).map(|_| Counters::default()).collect());
@@ -135,7 +139,8 @@ impl Meter {
         counters.map(|(index, counters)| (PartitionId::from_index(index), counters))
     }
 
-    /// Ends the interval, and returns its report. Only the replicas that this node `holds` have a size.
+    /// Ends the interval, and returns its report. Only the replicas that this node `holds` have a
+    /// size.
     pub(crate) fn report(&self, now: Instant, holds: impl Fn(PartitionId) -> bool) -> LoadReport {
         let mut reported = lock(&self.reported);
         let partitions = self

@@ -35,7 +35,7 @@ pub(crate) struct Measured {
     pub(crate) hooks: DurationHistogram,
     /// How many copies the application has completed on this node.
     pub(crate) copied: AtomicU64,
-    /// How many failed nodes other nodes have replaced while this node was the leader.
+    /// The number of failed nodes that other nodes took over from while this node was the leader.
     pub(crate) replaced: AtomicU64,
     /// How often this node has become the leader.
     pub(crate) leaderships: AtomicU64,
@@ -143,7 +143,8 @@ impl LastHeartbeats {
         self.0.clear();
     }
 
-    /// Returns the last heartbeats of the nodes that `command` marks down. A node that has said goodbye did not fail.
+    /// Returns the last heartbeats of the nodes that `command` marks down. A node that has said
+    /// goodbye did not fail.
     pub(crate) fn of_failed(&mut self, command: &Command, state: &ClusterState) -> Vec<Instant> {
         self.0.retain(|node, _| state.node(*node).is_some());
         let Command::MarkDown { nodes, .. } = command else {

@@ -1,5 +1,5 @@
-//! [`Notices`]: what waits, keeps failing or is set up wrongly on this node. `driver/notices.rs` has them committed, so that
-//! the status of every node shows them.
+//! [`Notices`]: the problems on this node, such as long waits, repeated failures and wrong
+//! settings. `driver/notices.rs` has them committed, so that the status of every node shows them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,13 +9,15 @@ use std::time::Duration;
 use clusterkit_core::notice::Notice;
 use clusterkit_core::time::{Instant, UnixMillis};
 
-/// Failures are shown once they have gone on for so long. A failover takes less, and so does the timeout of a request.
+/// Failures are shown once they have continued for this long. A failover and the timeout of a
+/// request are both shorter.
 const SHOWN_AFTER: Duration = Duration::from_secs(6);
 
-/// The most that a single attempt counts towards that. It may have been a long poll.
+/// The maximum time that a single attempt counts towards `SHOWN_AFTER`, because the attempt may
+/// have been a long poll.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 
-/// Failures have ended when the next one is overdue by so long.
+/// A series of failures has ended when the next failure is overdue by this long.
 const QUIET: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
@@ -23,9 +25,9 @@ pub(crate) struct Notices(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
-    /// By their source, which withdraws them.
+    /// Notices that stay until their source withdraws them, keyed by that source.
     standing: BTreeMap<&'static str, Vec<Notice>>,
-    /// By their kind. They expire unless they are repeated.
+    /// Notices that expire unless they are repeated, keyed by their kind.
     recurring: BTreeMap<Arc<str>, Streak>,
 }
 
@@ -52,7 +54,8 @@ impl Notices {
         self.set(text, [Notice::new("setting", text)]);
     }
 
-    /// Records an `attempt` that has just failed. The next one begins after the `backoff`, and may take as long.
+    /// Records an `attempt` that has just failed. The next attempt begins after the `backoff`, and
+    /// may take as long as this one.
     pub(crate) fn record_failure(
         &self,
         notice: Notice,
@@ -135,7 +138,8 @@ pub(crate) fn earlier(wall: UnixMillis, age: Duration) -> UnixMillis {
 mod tests {
     use super::*;
 
-    /// Returns since which second the failed `attempts` are shown at the second `now`.
+    /// Returns the second since which the failed `attempts` are shown in the status, as of the
+    /// second `now`.
     fn shown_since(attempts: &[(u64, u64)], now: u64) -> Option<u64> {
         let notices = Notices::default();
         let at = |second: u64| Instant::from_millis(second * 1_000);

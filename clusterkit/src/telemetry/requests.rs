@@ -1,4 +1,5 @@
-//! [`Requests`]: the counts of failed and of waiting requests, which `node/requests.rs` keeps up to date.
+//! [`Requests`]: the counts of failed and of waiting requests, which `node/requests.rs` keeps up to
+//! date.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -14,14 +14,15 @@ use crate::config::options::Options;
 use crate::error::StartError;
 use crate::node::ClusterKit;
 
-/// One instance of an application: a node, and what runs on it. `clusterkit-replica` implements this trait for
-/// `Replica`.
+/// One instance of an application: a node, and what runs on it. `clusterkit-replica` implements
+/// this trait for `Replica`.
 #[async_trait]
 pub trait Application: Any + Send + Sync {
     /// Returns the node.
     fn node(&self) -> &ClusterKit;
 
-    /// Shuts the node down, and releases whatever a restart in the same process needs, such as open files.
+    /// Shuts the node down, and releases whatever a restart in the same process needs, such as open
+    /// files.
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the shutdown of the node.
@@ -29,7 +30,8 @@ pub trait Application: Any + Send + Sync {
         self.node().shutdown().await;
     }
 
-    /// Waits a moment until the replicas on this node have checked the writes so far. The default does nothing.
+    /// Waits a moment until the replicas on this node have checked the writes so far. The default
+    /// does nothing.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -42,18 +44,21 @@ impl Application for ClusterKit {
     }
 }
 
-/// A [`TestCluster`] of instances of `A`, from [`TestCluster::start_application`]. It has all methods of that type.
+/// A [`TestCluster`] of instances of `A`, from [`TestCluster::start_application`]. It has all
+/// methods of `TestCluster`.
 #[derive(Debug)]
 pub struct ApplicationCluster<A>(pub(super) TestCluster, PhantomData<A>);
 
 impl TestCluster {
-    /// Starts `count` instances of an application, and waits until the cluster is [`settled`](Self::settled).
+    /// Starts `count` instances of an application, and waits until the cluster is
+    /// [`settled`](Self::settled).
     ///
-    /// `start` gets the number of a node, from 1 on, and its options. It is called for each start of that node, so a
-    /// restarted node has its services again.
+    /// `start` gets the number of a node, from 1 on, and its options. It is called for each start
+    /// of that node, so a restarted node has its services again.
     ///
     /// # Errors
-    /// The first error of `start`: as [`StartError::Application`], unless it is a [`StartError`] itself.
+    /// The first error of `start`: as [`StartError::Application`], unless it is a [`StartError`]
+    /// itself.
     ///
     /// # Panics
     /// When the directory for temporary files cannot be used.
@@ -87,7 +92,7 @@ impl<A: Application> ApplicationCluster<A> {
     /// Returns the instance on the node with this number, from 1 on.
     ///
     /// # Panics
-    /// When it does not run.
+    /// When the node is not running.
     #[must_use]
     pub fn application(&self, number: usize) -> &A {
         let instance: &dyn Any = self.0.instance(number);

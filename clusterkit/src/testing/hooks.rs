@@ -1,4 +1,5 @@
-//! [`check_hooks`]: takes an application with its own storage through the changes of a cluster, and looks for lost writes.
+//! [`check_hooks`]: takes an application with its own storage through the changes of a cluster, and
+//! looks for lost writes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -32,12 +33,14 @@ const OPERATOR: usize = 3;
 
 /// Tests that an application loses no write while nodes come and go. It takes several seconds.
 ///
-/// - `start` starts an instance, as for [`TestCluster::start_application`]. The options have 16 partitions.
-/// - `write` gets the instance on the primary of a key, the key and a value. `Ok` acknowledges the write; after an error,
-///   its outcome is unknown.
-/// - `read` gets the same without a value. It is repeated after an error.
+/// - `start` starts an instance, as for [`TestCluster::start_application`]. The options have 16
+///   partitions.
+/// - `write` gets the instance on the primary of a key, the key and a value. `Ok` acknowledges the
+///   write; after an error, its outcome is unknown.
+/// - `read` gets the instance on the primary of a key, and the key. It is retried after an error.
 ///
-/// Eight writers create and overwrite keys during four steps. After each step, every key is read back.
+/// Eight writers create and overwrite keys during four steps. After each step, every key is read
+/// back.
 ///
 /// | step | what happens to the three nodes |
 /// | --- | --- |
@@ -96,12 +99,13 @@ where
     }
 }
 
-/// What [`check_hooks`] has found. It prints a line for each lost write, also with `Debug`.
+/// The defects that [`check_hooks`] has found. Both `Display` and `Debug` print a line for each
+/// lost write.
 #[non_exhaustive]
 pub struct HookDefect {
     /// The lost writes, in the order of the steps.
     pub lost: Vec<LostWrite>,
-    /// Why a step could not be completed. The later ones did not run.
+    /// The reason why a step could not be completed. The later steps did not run.
     pub failure: Option<String>,
 }
 
@@ -109,7 +113,7 @@ pub struct HookDefect {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LostWrite {
-    /// The step that has lost it: `join`, `drain`, `kill` or `restart`.
+    /// The step that lost the write: `join`, `drain`, `kill` or `restart`.
     pub step: &'static str,
     /// The key.
     pub key: String,
@@ -153,9 +157,10 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 struct Check<A, W, R> {
     write: W,
     read: R,
-    /// The instances that get requests, each with a token that ends them.
+    /// The instances that get requests, each with a token that cancels its requests.
     instances: RefCell<BTreeMap<usize, (A, CancellationToken)>>,
-    /// The index is the number of a key. Its values are numbered from 1 on.
+    /// The versions of each key, indexed by the number of the key. The values of a key are numbered
+    /// from 1.
     keys: RefCell<Vec<Versions>>,
     acknowledged: Cell<usize>,
     step: Cell<&'static str>,
@@ -163,7 +168,8 @@ struct Check<A, W, R> {
     lost: RefCell<Vec<LostWrite>>,
 }
 
-/// The last values of a key. While they differ, a write may still take effect, so the key gets no further one.
+/// The last acknowledged and the last sent version of a key. While they differ, a write may still
+/// take effect, so the key gets no further write.
 #[derive(Clone, Copy, Default)]
 struct Versions {
     acknowledged: u32,
@@ -238,7 +244,7 @@ where
                 self.detach(number);
                 drop(cluster.take(number));
             }
-            // The writers drop their instances, which may have files open.
+            // Give the writers time to drop their instances, which may have files open.
             sleep(PAUSE).await;
             self.restart(cluster, &numbers).await
         };
@@ -340,7 +346,8 @@ where
         }
     }
 
-    /// Calls `request` with the instance that takes itself for the primary of `key`. Returns `None` unless it succeeds.
+    /// Calls `request` with the instance that believes itself to be the primary of `key`. Returns
+    /// `None` unless the request succeeds.
     async fn send<T>(&self, key: &str, request: impl AsyncFnOnce(&A) -> Outcome<T>) -> Option<T> {
         let is_primary = |instance: &A| {
             instance
@@ -410,7 +417,7 @@ where
             }
         };
         if !(acknowledged..=sent).any(|version| found == Some(value(number, version))) {
-            // Later steps do not report it again.
+            // Reset the key, so that later steps do not report the same loss again.
             self.keys.borrow_mut()[number].acknowledged = 0;
             let step = self.step.get();
             let value = value(number, acknowledged);

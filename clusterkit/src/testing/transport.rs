@@ -1,7 +1,7 @@
 //! [`check_transport`]: the conformance suite for peer transports.
 //!
-//! This file has the order of the rules, and the checks that stop nodes. `transport/requests.rs` has the other checks,
-//! and `transport/node.rs` the nodes on which they run.
+//! This file has the order of the rules, and the checks that stop nodes. `transport/requests.rs`
+//! has the other checks, and `transport/node.rs` the nodes on which they run.
 
 mod node;
 mod receiver;
@@ -37,16 +37,19 @@ pub struct TransportViolation {
     pub found: String,
 }
 
-/// Checks a peer transport: a [`PeerTransport`], or your own [`CustomTransport`](crate::transport::CustomTransport).
+/// Checks a peer transport: a [`PeerTransport`], or your own
+/// [`CustomTransport`](crate::transport::CustomTransport).
 ///
-/// `new` is called for each start of a node, and its transports must reach each other. The addresses are free ports of
-/// `127.0.0.1`. Three nodes exchange every kind of request, in seeded random sizes and orders. The suite holds 68
-/// requests at once, and cancels others. It lets a receiver refuse, fail, crash, restart and change its address. It sends
-/// requests and responses of 64 MiB, and snapshots of 129 MiB.
+/// `new` is called for each start of a node, and its transports must reach each other. The
+/// addresses are free ports of `127.0.0.1`. Three nodes exchange every kind of request, in seeded
+/// random sizes and orders. The suite holds 68 requests at once, and cancels others. It lets a
+/// receiver refuse, fail, crash, restart and change its address. It sends requests and responses of
+/// 64 MiB, and snapshots of 129 MiB.
 ///
-/// A run takes at least 6 s, and needs about 1 GB of memory and a limit of 1,024 open files. The suite cannot break or
-/// slow down the medium, so test separately that a request on a lost connection is reported as
-/// [`TransportError::Interrupted`], and that a large transfer does not delay heartbeats.
+/// A run takes at least 6 s, and needs about 1 GB of memory and a limit of 1,024 open files. The
+/// suite cannot break or slow down the medium, so test separately that a request on a lost
+/// connection is reported as [`TransportError::Interrupted`], and that a large transfer does not
+/// delay heartbeats.
 ///
 /// # Errors
 /// The first rule that the transport violates. A check that hangs fails after a minute.
@@ -60,7 +63,8 @@ pub async fn check_transport<T: Into<PeerTransport>>(
     mut new: impl FnMut() -> T,
 ) -> Result<(), TransportViolation> {
     let mut new = || new().into();
-    // Each part has new nodes, so that it meets no connection to a stopped one. The costly parts come last.
+    // Each part of the suite has new nodes, so that it never uses a connection to a stopped node.
+    // The costly parts come last.
     let ports = [(); 10].map(|()| ReservedPort::any());
     let [unused, addresses @ ..] = ports.each_ref().map(ReservedPort::address);
     check_delivery(start(&mut new, &addresses[..3]).await?).await?;
@@ -118,7 +122,8 @@ async fn check_restarts(
     let rule = "a restarted node is reachable";
     check(rule, reconnect(sender.to(&restarted))).await?;
     check(rule, reconnect(restarted.to(&sender))).await?;
-    // A transport may send its queue only when it has reconnected.
+    // Check this after the reconnection, because a transport may send its queued requests only
+    // then.
     check(no_retry, async { lacks(&restarted, &crashing_body()) }).await?;
 
     other.receiver.crash().await;
@@ -179,7 +184,9 @@ fn crashing_body() -> Bytes {
     Order::Stall.with("crash")
 }
 
-/// Restarts `node` with `transport` while it handles a request of each kind. A retry would succeed, or find no node.
+/// Restarts `node` with `transport` while it handles a request of each kind. If the transport
+/// retried such a request, the retry would succeed or find no node, and either result fails the
+/// check.
 async fn crash(sender: &Node, node: Node, transport: PeerTransport) -> Result<Node, String> {
     let to = &node.peer_address();
     let body = &crashing_body();
@@ -205,7 +212,8 @@ async fn crash(sender: &Node, node: Node, transport: PeerTransport) -> Result<No
     Ok(try_join(try_join_all(requests), restart).await?.1)
 }
 
-/// The first requests may fail on old connections, and each kind may have its own.
+/// Retries a request of each kind until it succeeds. The first requests may fail on old
+/// connections, and each kind may have a connection of its own.
 async fn reconnect(pair: Pair<'_>) -> Checked {
     for &kind in RpcKind::ALL {
         eventually(|| pair.round_trip(kind, Bytes::new())).await?;
@@ -213,7 +221,8 @@ async fn reconnect(pair: Pair<'_>) -> Checked {
     Ok(())
 }
 
-/// Repeats `attempt` until it succeeds. Gives up just before [`check`] would, in order to report the last failure.
+/// Repeats `attempt` until it succeeds. Gives up just before [`check`] would, in order to report
+/// the last failure.
 async fn eventually<F: Future<Output = Checked>>(attempt: impl Fn() -> F) -> Checked {
     let mut ticks = interval(RETRY_INTERVAL);
     let deadline = ticks.tick().await + LIMIT - Duration::from_secs(1);

@@ -1,5 +1,5 @@
 //! Tests of changing weights, zones and the replication factor of a running cluster: each change
-//! makes exactly the copies that its preview promised. Also tests of explanations.
+//! makes exactly the copies that its preview promised. This file also tests explanations.
 
 use std::assert_matches;
 use std::collections::BTreeMap;
@@ -154,7 +154,8 @@ async fn weight_zone_and_replication_factor_copy_exactly_what_was_previewed() {
     cluster.stop().await;
 }
 
-/// After an operator has changed the replication factor, a node whose options have the old one must still start.
+/// After an operator has changed the replication factor, a node whose options have the old factor
+/// must still start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_the_old_replication_factor_can_still_join() {
     let (mut cluster, _) = form(3, 8, 2).await;

@@ -1,5 +1,5 @@
-//! Tests of applications whose async runtime is blocked, starved or ends, while the node runs on a runtime of its
-//! own.
+//! Tests of applications whose async runtime is blocked, starved or ends, while the node runs on a
+//! runtime of its own.
 
 use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
@@ -50,7 +50,8 @@ impl Blocked {
     }
 }
 
-/// Checks `condition` from a thread of the application for the time `lasts`, on the clock of `node`.
+/// Checks `condition` from a thread of the application for the time `lasts`, on the clock of
+/// `node`.
 fn always(node: &ClusterKit, lasts: Duration, condition: impl Fn()) {
     let begun = node.now();
     while node.now().saturating_since(begun) < lasts {
@@ -69,7 +70,8 @@ fn owned(node: &ClusterKit) -> Vec<PartitionId> {
 #[test]
 fn nodes_keep_membership_and_leases_while_the_program_blocks_every_worker() {
     let program = runtime();
-    // A lease of 1 s outlasts the stalls of a busy machine, but not the 2 s for which the workers are blocked.
+    // A lease of 1 s outlasts the stalls of a busy machine, but not the 2 s for which the workers
+    // are blocked.
     let options = |options: Options| {
         options
             .profile(clusterkit::options::Profile::Lan)
@@ -229,7 +231,7 @@ fn a_node_whose_timers_are_on_time_says_that_the_threads_of_the_application_are_
     program.block_on(cluster.stop());
 }
 
-/// Blocks its thread from the first message until the test meets it a second time.
+/// Blocks its thread from the first message until the test waits on the barrier for a second time.
 struct Hangs(Arc<Barrier>);
 
 #[async_trait::async_trait]

@@ -385,7 +385,8 @@ impl Storage for Custom {
     }
 }
 
-/// Otherwise the node starts with an empty topology, and an application that needs to find itself there crash-loops.
+/// If a node did not know itself after such a start, it would have an empty topology, and an
+/// application that needs to find itself there would crash-loop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stopped_before_it_received_the_log_knows_itself_after_its_next_start() {
     let mut cluster = Nodes::form(2, 16).await;

@@ -1,4 +1,5 @@
-//! Tests of long copies on real nodes: completed asynchronously, with progress reports, restarted, cancelled.
+//! Tests of long copies on real nodes: completed asynchronously, with progress reports, restarted,
+//! cancelled.
 
 use std::assert_matches;
 use std::time::Duration;
@@ -20,7 +21,7 @@ fn handing_out() -> (Hooks, UnboundedReceiver<Copying>) {
         let out = out.clone();
         async move {
             if change.local && change.stage == ChangeStage::Syncing {
-                // The test that receives them may have ended.
+                // The test that receives the copies may have ended.
                 let _ = out.send(change.later()?);
             }
             Ok(())
@@ -147,7 +148,8 @@ async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its
     let mut cluster = Nodes::form(3, 1).await;
     let change = |options: clusterkit::Options| options.stateless().hooks(hooks.clone());
     cluster.add("node-4", change).await.unwrap();
-    // Four nodes, three replicas: the fourth gets one when another is drained.
+    // With four nodes and three replicas, the fourth node gets a replica when another node is
+    // drained.
     let drained = cluster.nodes[2].topology();
     let drained = drained
         .primary(clusterkit::id::PartitionId(0))

@@ -1,4 +1,5 @@
-//! A `Delegation` keeps other nodes from its partition until it is dropped, or its time has passed.
+//! A `Delegation` keeps other nodes from owning its partition until it is dropped, or its deadline
+//! has passed.
 
 use std::time::Duration;
 

@@ -39,7 +39,7 @@ async fn a_join_costs_a_watcher_at_most_128_bytes_per_moved_partition() {
     let watcher = async {
         while let Some(event) = events.next().await.unwrap() {
             watched.send_modify(|(topology, bytes)| {
-                // With the lines `event`, `id` and `data`.
+                // Count the field names `event`, `id` and `data` of the event's lines too.
                 *bytes += 21 + event.kind.len() + event.id.unwrap().len() + event.data.len();
                 let next = match event.kind.as_str() {
                     "delta" => serde_json::from_str(&event.data)

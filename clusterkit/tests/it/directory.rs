@@ -1,4 +1,5 @@
-//! A node notices that its data directory is gone, and leaves that of another node alone.
+//! A node notices that its data directory is gone, and does not touch the directory of another
+//! node.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -111,7 +111,7 @@ async fn new_connections_use_the_last_good_address_while_dns_fails_or_hangs() {
     let address = format!("one:{port}");
     for record in [Record::Host(1), Record::Fails, Record::Hangs] {
         dns.set("one", record);
-        // Longer than the result of a lookup is used.
+        // Keep going for longer than the result of a lookup is cached.
         let mut ticks = tokio::time::interval(Duration::from_millis(100));
         for _ in 0..8 {
             ticks.tick().await;
@@ -131,7 +131,7 @@ async fn a_node_whose_name_resolves_late_joins_and_returns_at_another_address() 
     let options = |name, listen| dns.options(name, listen, port, dir.path());
     let second = |listen| options("two", listen).join(format!("one:{port}"));
 
-    // The name on which it listens.
+    // The name on which the node listens resolves late.
     let starting = ClusterKit::start(options("one", "one"));
     let (one, ()) = tokio::join!(starting, dns.publish_late("one", Record::Host(1)));
     let one = one.unwrap();
@@ -144,7 +144,7 @@ async fn a_node_whose_name_resolves_late_joins_and_returns_at_another_address() 
     );
     assert!(is_join, "{error:?}");
 
-    // The name at which the leader calls it back.
+    // The name at which the leader calls the node back resolves late.
     let starting = ClusterKit::start(second("127.0.78.2"));
     let (two, ()) = tokio::join!(starting, dns.publish_late("two", Record::Host(2)));
     let two = two.unwrap();

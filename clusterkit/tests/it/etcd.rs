@@ -1,4 +1,5 @@
-//! Whole nodes on a real etcd. `cargo xtask cluster-test --control-plane etcd` has the faults of etcd and of processes.
+//! Whole nodes on a real etcd. `cargo xtask cluster-test --control-plane etcd` tests the faults of
+//! etcd and of processes.
 
 use std::assert_matches;
 use std::path::Path;
@@ -159,7 +160,7 @@ async fn empty_nodes_do_not_take_over_a_cluster_with_data() {
     first.wait_settled(LIMIT).await.unwrap();
     first.shutdown().await;
 
-    // The second is of another deployment, which stores nothing.
+    // The second node belongs to another deployment, which stores nothing.
     let (wrong_volume, same_name) = tokio::join!(
         refusal(unmounted.of(&etcd, "node-1")),
         refusal(on(&etcd, "web-1", foreign.path()))
@@ -227,7 +228,7 @@ async fn a_node_that_was_replaced_without_a_loss_returns_on_its_old_directory() 
 async fn a_recovery_continues_from_intact_directories_after_a_takeover() {
     let (server, etcd) = etcd();
     let [intact, empty] = [(); 2].map(|()| tempdir().unwrap());
-    // The application has not declared a store, so nothing protects it.
+    // The application has not declared a store, so nothing protects its data.
     let options = |dir: &tempfile::TempDir| {
         let hooks = Hooks::new().on_partition_change(async |_| Ok(()));
         on(&etcd, "node-1", dir.path()).stateless().hooks(hooks)
@@ -328,7 +329,8 @@ async fn a_copied_directory_is_refused_while_the_original_runs_and_rejoins_after
     assert_matches!(refused, Err(StartError::Copy { .. }));
     running.shutdown().await;
 
-    // The first process may have ended before it recorded its address.
+    // The copy is marked only if the first process recorded its address before it ended, so the
+    // file may not exist.
     drop(std::fs::remove_file(copy.path().join("clusterkit.copy")));
     let restored = start(copy.path()).await.unwrap();
     restored.wait_ready(LIMIT).await.unwrap();

@@ -1,4 +1,5 @@
-//! gRPC on the port of a real node. The tests of `clusterkit-http` have the details of each method.
+//! gRPC on the port of a real node. The tests of `clusterkit-http` cover the details of each
+//! method.
 
 use std::assert_matches;
 use std::sync::Arc;

@@ -51,7 +51,8 @@ const OTHER: FirstByte = FirstByte {
     ..OURS
 };
 
-/// What a process may have in place of [`OURS`], with the error that it gets.
+/// The wrong hashers that a process may have in place of [`OURS`], each with the error that the
+/// process gets.
 const WRONG: [(Option<&FirstByte>, &str); 3] = [
     (
         None,
@@ -68,7 +69,8 @@ const WRONG: [(Option<&FirstByte>, &str); 3] = [
     ),
 ];
 
-/// Returns a key for each partition. Only its group leads there: the digit 0 is the byte 48, a multiple of 8.
+/// Returns a key for each partition. Only the key's group, in braces, maps it to that partition:
+/// the digit 0 is the byte 48, which is a multiple of 8.
 fn keys() -> impl Iterator<Item = (String, PartitionId)> {
     (0..PARTITIONS).map(|digit| (format!("cart{{{digit}}}"), PartitionId(digit.into())))
 }

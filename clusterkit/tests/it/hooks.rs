@@ -1,5 +1,5 @@
-//! Tests of hooks and events on real nodes: which node is notified of what, when a result takes effect, and what a
-//! restart does.
+//! Tests of hooks and events on real nodes: which node is notified of what, when a result takes
+//! effect, and what a restart does.
 //!
 //! Order, timeouts and cancellation are tested beside the runner, in `src/hooks/tests`.
 
@@ -76,7 +76,7 @@ async fn start_again(cluster: &mut Nodes, node: usize, change: impl FnOnce(Optio
     cluster.nodes.insert(node, started);
 }
 
-/// Returns the joins that the Raft log has from the admission of `node` on, as [`Notes`] has them.
+/// Returns the joins in the Raft log from the admission of `node` on, in the format of [`Notes`].
 fn joins_since_admission(node: &ClusterKit) -> Vec<String> {
     let state = &node.log_view().state;
     let me = state.node_by_id(node.node_id().as_str()).unwrap();
@@ -89,7 +89,8 @@ fn joins_since_admission(node: &ClusterKit) -> Vec<String> {
     joined.map(|node| format!("join {}", node.id)).collect()
 }
 
-/// Unlike in the Go library, where the hooks for join and rejoin run only on the leader, and before the commit.
+/// This differs from the Go library, where the hooks for join and rejoin run only on the leader,
+/// and before the commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_and_rejoin_hooks_fire_on_every_node() {
     let mut cluster = Nodes::none();
@@ -106,7 +107,8 @@ async fn join_and_rejoin_hooks_fire_on_every_node() {
     }
     cluster.settled().await;
     for (i, (node, notes)) in cluster.nodes.iter().zip(&notes).enumerate() {
-        // `start` returns before the node is active. So the next node may see its join, even after its own.
+        // `start` returns before the node is active. So the next node may see that node's join
+        // event, possibly even after its own.
         let expected = joins_since_admission(node);
         for later in i + 1..=3 {
             assert!(expected.contains(&format!("join node-{later}")));
@@ -168,8 +170,8 @@ async fn events_are_not_replayed_from_the_log_at_every_restart() {
         let hooks = again.clone();
         start_again(&mut cluster, 0, |options| options.stateless().hooks(hooks)).await;
         cluster.settled().await;
-        // The start of this process, and then the changes that follow from it. What is not noted before the stop would
-        // come after the next start.
+        // Expect the rejoin of this process, and then the partition changes that follow from it.
+        // Any change that is not noted before the stop would be delivered after the next start.
         let noted = |name| {
             let lines = again.lines();
             let start = lines.iter().position(|line| line.starts_with("rejoin"));

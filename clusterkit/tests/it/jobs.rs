@@ -11,7 +11,8 @@ use tokio::task::JoinSet;
 
 use crate::support::{LIMIT, Nodes, wait_until};
 
-/// The jobs that run now, with their nodes, and those that have started beside another one of their partition.
+/// The jobs that are running now, with their nodes, and the number of jobs that started while
+/// another job of their partition was running.
 #[derive(Default)]
 struct Jobs {
     running: Mutex<Vec<(PartitionId, String)>>,

@@ -108,8 +108,8 @@ async fn a_hook_interrupted_by_kill_9_is_delivered_again_and_in_order() {
     let process = start_node(dir, one.address(), "Switched");
     first(dir, 2, "begin 0 Syncing").await;
 
-    // The process is killed during another hook, after the cursor was saved. The other partition
-    // does not wait.
+    // The process is killed during another hook, after the cursor was saved. The hooks of the other
+    // partition do not wait for that hook.
     let switched = first(dir, 2, "begin 0 Switched").await;
     first(dir, 2, "end 1 S").await;
     let cursor = dir.join("data").join("hooks.cursor");

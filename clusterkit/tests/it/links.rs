@@ -90,7 +90,7 @@ async fn a_write_survives_a_short_break_in_the_connection_to_the_leader() {
     let written = follower
         .guard(partition, async |_| {
             break_link().await;
-            // A write within the write waits for the lease, too.
+            // A write that is nested in the write waits for the lease, too.
             let inner = follower.guard(partition, async |token| token.epoch());
             let inner = inner.await;
             break_link().await;

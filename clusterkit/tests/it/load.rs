@@ -18,7 +18,7 @@ use crate::support::{LIMIT, primaries, steady_cluster, wait_until};
 
 const PARTITIONS: u32 = 48;
 
-/// Has no data, so that copies take no time.
+/// A subscriber without data, so that copies take no time.
 struct Empty;
 
 impl Subscriber for Empty {}
@@ -55,7 +55,8 @@ async fn until(node: &ClusterKit, path: &str, holds: impl Fn(&Value) -> bool) ->
     last
 }
 
-/// Runs `test` while each partition gets so many units on its primary, again and again.
+/// Runs `test` while the primary of each partition repeatedly reports the load that `units` returns
+/// for it.
 async fn under_load<T>(
     cluster: &TestCluster,
     units: impl Fn(PartitionId) -> u64,

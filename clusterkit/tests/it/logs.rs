@@ -64,11 +64,11 @@ async fn a_healthy_cluster_logs_no_warnings_but_each_node_that_joins_or_returns(
         log.lines("a node joined the cluster node=\"node-3\"").len(),
         3
     );
-    // One line, and nothing at the end of the move.
+    // A move is logged when it begins, and not when it ends.
     assert!(!log.lines("moving partitions").is_empty());
     assert_eq!(log.lines("moved partitions"), [""; 0]);
     let mut warnings = [log.lines("WARN"), log.lines("ERROR")].concat();
-    // That depends on what else runs on this machine.
+    // Whether this warning appears depends on what else runs on this machine.
     warnings.retain(|line| !line.contains("starved of CPU"));
     assert_eq!(warnings, [""; 0]);
 }

@@ -1,4 +1,5 @@
-//! `GET /metrics`: every value that the documents, the alerts and the board use exists on a running node.
+//! `GET /metrics`: every metric that the documentation, the alert rules and the Grafana dashboard
+//! use exists on a running node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -56,7 +57,7 @@ async fn until_total(cluster: &TestCluster, name: &str, sum: f64) -> String {
     text
 }
 
-/// Returns the metrics of node-1 and node-3, as soon as a sample has seen work on the first.
+/// Returns the metrics of node-1 and node-3, as soon as a load sample has seen work on node-1.
 async fn under_load(cluster: &TestCluster) -> String {
     let node = cluster.node(1);
     let mut all = (0..node.topology().partition_count()).map(PartitionId);
@@ -119,7 +120,7 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     assert_eq!(total(&text, "clusterkit_failovers_total"), 1.0, "{text}");
     assert!(total(&text, "clusterkit_commit_duration_seconds_count") > 0.0);
     assert!(total(&text, "clusterkit_heartbeat_seconds_count") > 0.0);
-    // Only the leader tells how many voters answer. The killed node still has its vote.
+    // Only the leader reports how many voters respond. The killed node still has its vote.
     until_total(&cluster, "clusterkit_voters_answering", 2.0).await;
 
     let text = metrics(&cluster, 1).await;
@@ -135,7 +136,7 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     cluster.shutdown().await;
 }
 
-/// Has no data, so that copies take no time.
+/// A subscriber without data, so that copies take no time.
 struct Empty;
 
 impl Subscriber for Empty {}

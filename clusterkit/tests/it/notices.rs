@@ -1,4 +1,4 @@
-//! What waits or keeps failing on one node appears in the status of the others.
+//! A long wait or a repeated failure on one node appears in the status of the other nodes.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use clusterkit::{ClusterKit, Hooks, Options};
 
 use crate::support::{LIMIT, Nodes, options, wait_until, work_for};
 
-/// Returns whether each of `nodes` shows a notice of this `kind`, with `expected` in its text or its error.
+/// Returns whether each of `nodes` shows a notice of this `kind`, with `expected` in its text or
+/// its error.
 fn all_show(nodes: &[ClusterKit], kind: &str, expected: &str) -> bool {
     nodes.iter().all(|node| {
         node.status_document().notices.iter().any(|notice| {

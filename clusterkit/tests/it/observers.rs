@@ -1,4 +1,5 @@
-//! Observers, which are not members of the Raft group, in a cluster of real nodes. They behave like all other nodes.
+//! Observers, which are not members of the Raft group, in a cluster of real nodes. They behave like
+//! all other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -96,7 +97,7 @@ async fn rule_08_observers_own_partitions_receive_changes_and_restart_like_other
     .await;
     cluster.settled().await;
 
-    // It serves lookups, runs writes under its own tokens, and writes custom data.
+    // The observer serves lookups, runs writes under its own tokens, and writes custom data.
     let found = last.locate(b"user:123").unwrap();
     let elsewhere = cluster.nodes[0].locate(b"user:123").unwrap();
     assert_eq!(found.primary.id, elsewhere.primary.id);
@@ -111,7 +112,7 @@ async fn rule_08_observers_own_partitions_receive_changes_and_restart_like_other
     let shown: ConsensusStatsDocument = answer.unwrap().json("").unwrap();
     assert_eq!((shown.state.as_str(), shown.num_peers), ("Observer", 4));
 
-    // It restarts on its own disk.
+    // The observer restarts on its own disk.
     let stopped = cluster.nodes.remove(6);
     let id = stopped.node_id().to_string();
     let address = stopped.address().to_owned();
@@ -124,7 +125,7 @@ async fn rule_08_observers_own_partitions_receive_changes_and_restart_like_other
     cluster.settled().await;
     until_owner(&cluster.nodes[6]).await;
 
-    // Finally, it leaves.
+    // Finally, the observer leaves.
     let left = cluster.nodes.remove(6);
     left.leave().await.unwrap();
     left.shutdown().await;

@@ -1,5 +1,5 @@
-//! `docs/openapi.json` describes the endpoints under `/v1`, and real responses match it.
-//! `BLESS=1` writes it again.
+//! `docs/openapi.json` describes the endpoints under `/v1`, and real responses match it. `BLESS=1`
+//! regenerates the file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,8 +26,8 @@ fn the_openapi_document_is_that_of_the_types() {
     );
 }
 
-/// Requests with a JSON response: the method, the path in the document, the path and parameters of the request, and the
-/// body.
+/// Requests with a JSON response: the method, the path in the document, the path and parameters of
+/// the request, and the body.
 const REQUESTS: [(Method, &str, &str, &str); 59] = [
     (Method::Get, "/health", "", ""),
     (Method::Get, "/health/detailed", "", ""),
@@ -185,8 +185,8 @@ const REQUESTS: [(Method, &str, &str, &str); 59] = [
     (Method::Post, "/v1/prestop", "", ""),
 ];
 
-/// The others: they do not return JSON, or need replicated partitions, a secured cluster or one without a quorum. Other
-/// tests use them.
+/// The endpoints that this test does not call. They do not return JSON, or they need replicated
+/// partitions, a secured cluster or a cluster without a quorum. Other tests use them.
 const NOT_TRIED: [(&str, &str); 17] = [
     ("get", "/metrics"),
     ("post", "/join"),
@@ -251,7 +251,7 @@ async fn answers_have_the_form_of_the_openapi_document() {
     cluster.shutdown().await;
 }
 
-/// Fails if `answer` does not have the form that `response` names.
+/// Fails if `answer` does not match the schema in `response`.
 fn check(document: &Value, response: &Value, answer: &Value) {
     let mut schema = response["content"]["application/json"]["schema"].clone();
     assert!(schema.is_object(), "no schema: {response}");

@@ -68,7 +68,7 @@ async fn a_copy_that_does_not_end_is_shown_with_its_blockers_and_cancelled_over_
     );
     assert_eq!((found.progress.done, found.progress.total), (0, 1));
 
-    // Every node can cancel it. Here, the node that copies does.
+    // Every node can cancel the operation. Here, the node that is copying cancels it.
     let cancel = HttpRequest::new(Method::Delete, format!("/v1/operations/{}", found.id));
     let answer = client.send(two.address(), cancel).await.unwrap();
     assert_eq!(answer.status(), 200);
@@ -80,7 +80,8 @@ async fn a_copy_that_does_not_end_is_shown_with_its_blockers_and_cancelled_over_
     let again = two.admin().cancel(&found.id).await.unwrap_err();
     assert_matches!(again, NodeError::UnknownOperation { .. }, "{again}");
 
-    // The result of the hook comes too late for the cancelled stage. The move starts again, and completes.
+    // The result of the hook comes too late for the cancelled stage. The move starts again, and
+    // completes.
     open.send_replace(true);
     cluster.settled().await;
     wait_until("no operation is running", || {

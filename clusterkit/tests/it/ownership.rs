@@ -1,5 +1,5 @@
-//! Tests of ownership tokens in a running cluster: each partition has one owner, and a new one only
-//! after the lease of the last one.
+//! Tests of ownership tokens in a running cluster: each partition has one owner, and gets a new
+//! owner only after the lease of the previous one has ended.
 
 use std::assert_matches;
 

@@ -1,5 +1,6 @@
-//! `OwnerLayer` as a reverse proxy: streams, upgrades, the fidelity of requests, and the end of streams with the
-//! ownership. The client writes HTTP/1.1 itself, so that the tests see and stall every byte.
+//! `OwnerLayer` as a reverse proxy: streams, upgrades, the fidelity of requests, and the end of
+//! streams with the ownership. The client writes HTTP/1.1 itself, so that the tests see and stall
+//! every byte.
 
 mod any_node;
 
@@ -50,7 +51,8 @@ static CHUNK: [u8; 1 << 16] = [7; 1 << 16];
 /// The size of a large body.
 const LARGE: usize = 64 << 20;
 
-/// What may be on its way to a reader that stalls. Most of it is in the socket buffers of the two connections.
+/// The maximum number of bytes that may be in flight to a reader that stalls. Most of them are in
+/// the socket buffers of the two connections.
 const IN_FLIGHT_MAX: usize = 32 << 20;
 
 const CONCURRENT: usize = 8;
@@ -69,7 +71,7 @@ struct Probe {
     lost: AtomicUsize,
     /// How many long polls have begun.
     polls: AtomicUsize,
-    /// How many have returned, or were dropped.
+    /// How many long polls have returned, or were dropped.
     ended_polls: AtomicUsize,
     concurrent: Barrier,
 }
@@ -247,7 +249,8 @@ async fn rewrite(mut request: Request) -> Request {
     request
 }
 
-/// Describes the request. The body has what must be the same on every node, the headers what a proxy changes.
+/// Describes the request. The response body has the parts that must be the same on every node, and
+/// the response headers have the parts that a proxy changes.
 async fn echo(mut head: Parts, body: Body) -> Response {
     let mut headers = HeaderMap::new();
     for name in ["forwarded", "x-hop", "keep-alive"] {
@@ -270,7 +273,8 @@ async fn echo(mut head: Parts, body: Body) -> Response {
     (headers, text).into_response()
 }
 
-/// Names the connection on which the request has arrived, once [`CONCURRENT`] requests are in flight.
+/// Names the connection on which the request has arrived, once [`CONCURRENT`] requests are in
+/// flight.
 async fn port(State(probe): State<Arc<Probe>>, Extension(caller): Extension<Caller>) -> String {
     probe.concurrent.wait().await;
     format!("{} is the port\n", caller.address.port())
@@ -303,7 +307,7 @@ async fn download(State(probe): State<Arc<Probe>>) -> Body {
     }))
 }
 
-/// An endless stream that says goodbye, but does not end.
+/// A stream that says goodbye when the key is being released, but never ends.
 async fn events(key: OwnedKey) -> Body {
     let goodbye = stream::once(key.releasing()).map(|()| "goodbye\n");
     let lines = stream::iter(["hello\n"])
@@ -312,7 +316,7 @@ async fn events(key: OwnedKey) -> Body {
     Body::from_stream(lines.map(Ok::<_, !>))
 }
 
-/// Echoes one message, and keeps the socket open after the ownership.
+/// Echoes one message, and keeps the socket open after the ownership has ended.
 async fn socket(
     State(probe): State<Arc<Probe>>,
     key: OwnedKey,
@@ -485,7 +489,7 @@ async fn streams_and_upgrades_are_forwarded_with_back_pressure() {
     let head = pair.open(owner, "GET redirected", "").await.head().await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
 
-    // The call's key is one of the other node, as with an outdated topology.
+    // The call uses a key that the other node owns, as it would with an outdated topology.
     let other = &pair.cluster.nodes[1];
     let is_its = |key: &String| other.topology().is_primary(other.partition(key.as_bytes()));
     let key = (0..)

@@ -55,7 +55,8 @@ async fn a_leader_whose_disk_hangs_gives_up_its_roles_until_the_disk_recovers() 
         let id = raft_id(other, stalled.node_id());
         disks[at].hang(true);
         stalled.set_storage_fault(reported);
-        // An idle log needs no fsync. The outcome does not matter.
+        // Write something, because an idle log needs no fsync. The outcome of the write does not
+        // matter.
         let _ = other.set_data("key", &b"value"[..]).await;
 
         let reason = reported.unwrap_or("an fsync of the Raft log hangs");

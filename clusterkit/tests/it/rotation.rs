@@ -85,7 +85,8 @@ async fn clients_go_on_while_the_authority_is_replaced() {
     ask_all(&cluster, &new).await.unwrap();
     let refused = ask_all(&cluster, &old).await.unwrap_err();
     assert!(refused.contains("does not know the token"), "{refused}");
-    // The nodes have this token, so they have introduced the new CA to its holders.
+    // The nodes hold this token, so they have already signed the new CA with it for its other
+    // holders.
     let late = |options: Options| options.partitions(8).token(&join);
     cluster.add("node-4", late).await.unwrap();
     cluster.settled().await;
@@ -168,7 +169,8 @@ async fn nodes_renew_their_certificates_without_a_majority() {
     let read = Grant::Use(Permission::Read);
     let token = cluster.node(1).admin().create_token(read, "test").await;
     let token = token.unwrap();
-    // Certificates expire at full seconds.
+    // Certificates expire at whole seconds, so wait until a renewed certificate would have a
+    // different expiry time.
     work_for(Duration::from_millis(1_100)).await;
 
     let ends = "clusterkit_certificate_ends_timestamp_seconds";

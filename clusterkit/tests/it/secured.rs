@@ -63,7 +63,8 @@ async fn nodes_join_with_one_token_and_no_other_node_gets_in() {
         format!("this cluster is secured: use https://{address}/v1/topology")
     );
 
-    // A node with another token does not get in, and one without a token does not reach the cluster.
+    // A node with another token does not get in, and one without a token does not reach the
+    // cluster.
     let other = Token::generate(Grant::Join).unwrap();
     let short = |options: Options| options.join_timeout(Duration::from_secs(2));
     let refused = cluster
@@ -123,7 +124,7 @@ async fn a_client_may_do_what_its_token_says() {
     let refused = "the request needs `operate`; this token has `read`".to_owned();
     assert_eq!(ask(&read, rebalance()).await, (403, Some(refused)));
     assert_eq!(ask(&operate, rebalance()).await, (200, None));
-    // The token in the directory counts for this node.
+    // The operator token in the data directory is valid for this node.
     let local = std::fs::read_to_string(cluster.dir(1).join("operator")).unwrap();
     let local: Token = local.parse().unwrap();
     assert_eq!(ask(&local, rebalance()).await, (200, None));
@@ -299,7 +300,8 @@ async fn a_stranger_cannot_pose_as_a_member_with_a_certificate_of_its_own() {
     cluster.stop().await;
 }
 
-/// With a false address of another member, it could cut that member off.
+/// By giving a false address for another member, the holder of a token could otherwise cut that
+/// member off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_believes_nothing_that_the_holder_of_a_token_says_about_a_member() {
     let (cluster, token) = form(2).await;
@@ -325,7 +327,7 @@ async fn a_node_believes_nothing_that_the_holder_of_a_token_says_about_a_member(
     cluster.stop().await;
 }
 
-/// Otherwise it could keep that node out, or take its place.
+/// Otherwise the holder of the token could keep that node out, or take its place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_holder_of_a_token_cannot_join_as_another_node_with_its_own_key() {
     let (cluster, token) = form(2).await;
@@ -355,7 +357,7 @@ async fn the_holder_of_a_token_cannot_join_as_another_node_with_its_own_key() {
     cluster.stop().await;
 }
 
-/// Connects to every node.
+/// An authenticator that accepts every node.
 #[derive(Debug)]
 struct Gullible;
 
@@ -476,7 +478,7 @@ fn curl(options: &[&str]) -> String {
     String::from_utf8(asked.output().unwrap().stdout).unwrap()
 }
 
-/// Each of these requests changes or ends a cluster that has no keys.
+/// Each of these requests would change or destroy a cluster that is not secured.
 const HARMFUL: [(&str, &str); 9] = [
     ("POST", "/v1/nodes/node-2/drain"),
     ("POST", "/v1/nodes/node-2/remove?force=true"),
@@ -504,7 +506,7 @@ async fn one_curl_without_a_token_does_no_harm() {
             assert_eq!(status, expected, "{method} {url}");
         }
     }
-    // A man in the middle could replace this certificate if it were not encrypted.
+    // A man in the middle could replace the CA certificate if it were served without encryption.
     let authority = |scheme| curl(&["--insecure", &format!("{scheme}://{address}/v1/authority")]);
     assert_eq!(
         (authority("http"), authority("https")),

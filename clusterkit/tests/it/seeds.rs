@@ -1,5 +1,5 @@
-//! One set of seeds bootstraps one cluster, in any order. Members find each other again at new addresses, and a copied
-//! data directory never runs beside its original.
+//! One set of seeds bootstraps one cluster, in any order. Members find each other again at new
+//! addresses, and a copied data directory never runs beside its original.
 
 use std::io;
 use std::net::IpAddr;
@@ -227,7 +227,8 @@ async fn the_only_seed_finds_its_cluster_again_after_it_lost_its_disk() {
     second.wait_settled(LIMIT).await.unwrap();
     first.shutdown().await;
     second.read_barrier().await.unwrap();
-    // It knows no other address, so the others have to contact it, also while the state always changes.
+    // The returning node knows no other address, so the others have to contact it, even while the
+    // state keeps changing.
     let returned = ClusterKit::start(node(1, 3).bootstrap(false));
     let writes = async {
         loop {
@@ -267,7 +268,7 @@ async fn two_of_three_seeds_wait_for_the_third_and_say_so() {
         ClusterKit::start(options).await.unwrap()
     };
     let third = async {
-        // Longer than a node ever looks around.
+        // Wait for longer than a node ever searches for a cluster.
         work_for(Duration::from_secs(4)).await;
         let client = HttpClient::default();
         for address in &addresses[..2] {
@@ -287,7 +288,8 @@ async fn two_of_three_seeds_wait_for_the_third_and_say_so() {
     join_all(nodes.iter().map(ClusterKit::shutdown)).await;
 }
 
-/// The network of `node-1`, whose hosts file maps that name to a loopback address. It reaches no other machine.
+/// The network of `node-1`, whose hosts file maps that name to a loopback address. It reaches no
+/// other machine.
 #[derive(Debug)]
 struct Debian(Arc<dyn Network>);
 

@@ -1,4 +1,5 @@
-//! A node gives one answer about its cluster, and never presents an old state as the current one.
+//! A node gives one consistent account of its cluster, and never presents an old state as the
+//! current one.
 
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ async fn without_a_quorum_every_answer_says_so_and_streams_end() {
     assert!(metrics.contains(r#"clusterkit_findings{code="no_quorum"} 1"#));
     assert!(metrics.contains(r#"clusterkit_findings{code="data_loss"} 0"#));
 
-    // A process that has never reached a leader may have less than its predecessor.
+    // A process that has never reached a leader may have an older state than its predecessor had.
     node.shutdown().await;
     let node = cluster.restart(0).await;
     assert_eq!(get(&node, "/v1/data/colour").await.status(), 503);

@@ -23,7 +23,8 @@ impl SteppedClock {
         self.offset_ms.fetch_add(ms, Ordering::SeqCst);
     }
 
-    /// Advances the monotonic clock. To a node, its threads have not run for that time.
+    /// Advances the monotonic clock. To a node, it looks as if its threads had not run for that
+    /// time.
     pub(crate) fn stall(&self, time: Duration) {
         self.stalled_ms
             .fetch_add(time.as_millis().try_into().unwrap(), Ordering::SeqCst);

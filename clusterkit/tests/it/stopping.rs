@@ -169,7 +169,7 @@ async fn rule_16_two_nodes_that_stop_at_once_do_not_hand_over_to_each_other() {
     cluster.stop().await;
 }
 
-/// Copies from a server that has stopped, so every call hangs.
+/// A subscriber that copies from a server that has stopped, so every call hangs.
 struct NoServer;
 
 #[async_trait::async_trait]

@@ -1,5 +1,5 @@
-//! Tests of applications that set their store: the reaction of the cluster to a store that is lost or
-//! old.
+//! Tests of applications that set their store: the reaction of the cluster to a store that is lost
+//! or old.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,7 @@ impl ProgramStore for Labelled {
 }
 
 /// Returns hooks that note which partitions the node was asked to copy, and whether it needs only
-/// later writes. They do not answer while `gate` is locked.
+/// later writes. The hooks do not return while `gate` is locked.
 fn noting(asked: &Arc<Mutex<Vec<(PartitionId, bool)>>>, gate: &Arc<RwLock<()>>) -> Hooks {
     let asked = Arc::clone(asked);
     let gate = Arc::clone(gate);
@@ -64,7 +64,8 @@ async fn a_node_whose_store_is_lost_or_old_copies_all_its_partitions_again() {
     }
     cluster.settled().await;
     let first = stores[1].0.lock().unwrap().clone();
-    // Each round: the label that the process finds, and whether it needs only later writes.
+    // Each round has the label that the process finds, and whether the process needs only later
+    // writes.
     for (found, delta) in [(None, true), (Some(None), false), (Some(first), false)] {
         let stopped = cluster.nodes.remove(1);
         let address = stopped.address().to_owned();

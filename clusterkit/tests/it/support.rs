@@ -20,8 +20,8 @@ pub(crate) use wait::wait_until;
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
-/// The profile of a test that expects no election and no expired lease but those it causes. With the default, a pause
-/// of the machine of 0.3 s starts an election.
+/// The profile for a test that expects no elections and no expired leases other than those it
+/// causes. With the default profile, a pause of the machine of 0.3 s starts an election.
 pub(crate) const STEADY: Profile = Profile::Wan;
 
 /// Several nodes and their directories.
@@ -48,7 +48,8 @@ impl Nodes {
 
     /// Forms a cluster with the profile [`STEADY`].
     pub(crate) async fn steady(count: usize, partitions: u32) -> Self {
-        // New work waits for two leases before it is refused. A handover must be able to outlast that.
+        // New work waits for two leases before it is refused. A handover must be able to outlast
+        // that.
         let steady = |options: Options| options.profile(STEADY).handover_deadline(LIMIT);
         Self::form_with(count, |options| steady(options).partitions(partitions)).await
     }
@@ -102,7 +103,8 @@ impl Nodes {
         self.homes[node].0.path()
     }
 
-    /// Starts the stopped node at `index` again, with default options, on its directory and its address.
+    /// Starts the stopped node at `index` again, with default options, on its directory and its
+    /// address.
     pub(crate) async fn restart(&mut self, index: usize) -> ClusterKit {
         let old = &self.nodes[index];
         let options = Options::new(old.node_id().as_str(), old.address()).data_dir(self.dir(index));
@@ -157,7 +159,7 @@ pub(crate) fn is_settled(node: &ClusterKit, nodes: usize) -> bool {
         })
 }
 
-/// Takes this long, like a job of an application.
+/// Takes as long as `duration`, like a job of an application.
 pub(crate) async fn work_for(duration: Duration) {
     let _ = tokio::time::timeout(duration, std::future::pending::<()>()).await;
 }

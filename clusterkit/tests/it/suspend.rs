@@ -41,7 +41,7 @@ async fn a_lease_expires_when_the_wall_clock_jumps_past_it_and_the_next_one_is_v
             tokio::task::yield_now().await;
         });
         assert_eq!(job.await, Err(GuardError::Lost(NoToken::LeaseExpired)));
-        // The next lease may have been requested before the step.
+        // The next lease may have been requested before the clock step, so wait for a later one.
         let later = before + Duration::from_secs(1);
         wait_until("the lease is renewed after a step back", || {
             node.ownership(partition)

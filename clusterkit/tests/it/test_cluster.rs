@@ -7,7 +7,7 @@ use clusterkit::testing::TestCluster;
 
 use crate::support::{steady_cluster, wait_until};
 
-/// Other tests run beside this one, so it only prints the time.
+/// Other tests run concurrently with this one, so it only prints how long the start took.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[allow(clippy::print_stderr, reason = "`--no-capture` shows it")]
 async fn a_new_test_cluster_is_ready() {

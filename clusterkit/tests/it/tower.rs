@@ -30,7 +30,8 @@ use tower_layer::Layer;
 const LIMIT: Duration = Duration::from_secs(30);
 const KEYS: usize = 40;
 
-/// What all nodes have counted: the nodes and the number of requests of each key.
+/// What all nodes have counted. For each key, it has the nodes that served it and the number of its
+/// requests.
 type Seen = Arc<Mutex<BTreeMap<String, (BTreeSet<String>, usize)>>>;
 
 async fn start(
@@ -65,7 +66,7 @@ async fn start(
     node
 }
 
-/// Escapes also what needs no escape. The key stays the same.
+/// Escapes every byte, even those that need no escaping. The key stays the same.
 fn escape_all(key: &str) -> String {
     key.bytes().map(|byte| format!("%{byte:02x}")).collect()
 }
@@ -96,7 +97,7 @@ async fn every_node_answers_and_only_the_owner_handles() {
     for round in 1..=3 {
         for key in 0..KEYS {
             let node = nodes[(key + round) % 3];
-            // The same key, also if it is escaped.
+            // The key is the same even if it is escaped.
             let path = match round {
                 2 => format!("/count/{}", escape_all(&key.to_string())),
                 _ => format!("/count/{key}?x=1"),
@@ -228,7 +229,8 @@ async fn a_request_to_the_program_ends_while_its_node_stops() {
     let begins = Arc::clone(&began);
     let slow = move || async move {
         begins.notify_one();
-        // Longer than requests to the cluster itself may take now.
+        // This takes longer than requests to the cluster's own endpoints may take during a
+        // shutdown.
         let mut steps = tokio::time::interval(Duration::from_millis(100));
         for _ in 0..7 {
             steps.tick().await;
@@ -319,7 +321,7 @@ async fn the_endpoints_can_stand_in_a_server_of_the_program() {
     let put = HttpRequest::new(Method::Put, "/cluster/v1/data/colour").body("blue");
     assert_eq!(status(put).await, 200);
     assert_eq!(&*node.get_data("colour").unwrap().value, b"blue");
-    // Neither the paths of other nodes nor those of the application are there.
+    // These endpoints include neither the paths for other nodes nor the application's paths.
     assert_eq!(
         status(HttpRequest::post("/cluster/peer/v1/vote")).await,
         404

@@ -1,4 +1,5 @@
-//! A request keeps its trace from the client to the node that it asks, and on to the owner of its key.
+//! A request keeps its trace from the client to the node that receives it, and on to the owner of
+//! its key.
 
 use std::time::Duration;
 

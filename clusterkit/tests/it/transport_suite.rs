@@ -1,4 +1,5 @@
-//! `check_transport` accepts the correct transports, and names the rule that each planted bug violates.
+//! `check_transport` accepts the correct transports, and names the rule that each planted bug
+//! violates.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;

@@ -1,4 +1,5 @@
-//! Clusters of real nodes over gRPC and a custom transport. `transport_suite.rs` runs the conformance suite.
+//! Clusters of real nodes over gRPC and a custom transport. `transport_suite.rs` runs the
+//! conformance suite.
 
 use std::io;
 use std::net::IpAddr;
@@ -28,7 +29,7 @@ struct Tap {
 }
 
 impl Tap {
-    /// Returns whether the node has used HTTP/1.1, and whether HTTP/2.
+    /// Returns whether the node has used HTTP/1.1, and whether it has used HTTP/2.
     fn used(&self) -> (bool, bool) {
         let is_used = |count: &AtomicUsize| count.load(Ordering::SeqCst) > 0;
         (is_used(&self.http1), is_used(&self.http2))
@@ -133,7 +134,7 @@ async fn a_cluster_over_a_custom_transport_opens_no_connection() {
     assert_eq!(taps.map(|tap| tap.used()), [(false, false); 3]);
 }
 
-/// Nodes 1 and 2 use gRPC. Node 3 uses HTTP/1.1, and switches in a restart.
+/// Nodes 1 and 2 use gRPC. Node 3 uses HTTP/1.1, and switches to gRPC in a restart.
 async fn mixed_cluster(token: Option<Token>) {
     let grpc_nodes = Arc::new(AtomicUsize::new(2));
     let switched = Arc::clone(&grpc_nodes);

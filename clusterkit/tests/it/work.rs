@@ -1,4 +1,5 @@
-//! Work that only the owner of a partition does: it ends before another node takes over, and never runs twice.
+//! Work that only the owner of a partition does: it ends before another node takes over, and never
+//! runs twice.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -77,7 +78,8 @@ async fn new_work_waits_while_another_node_takes_over() {
         owned.releasing().await;
         releasing.send(()).unwrap();
         is_refused.await.unwrap();
-        // A write within the job is a part of it. Waiting for the next ownership would never end.
+        // A write that is nested in the job is part of the job. If it waited for the next
+        // ownership, it would wait forever.
         assert_eq!(node.guard(partition, async |_| 7).await, Ok(7));
         ended.store(true, Ordering::SeqCst);
     });
@@ -190,7 +192,7 @@ async fn planned_changes_interrupt_no_job_and_no_two_jobs_of_a_partition_overlap
         wait_until("the node has its roles back", leads).await;
     }
     first.wait_settled(LIMIT).await.unwrap();
-    // A stop is planned, too.
+    // A graceful shutdown is a planned change, too.
     rest[0].shutdown().await;
     let done = jobs.done.load(Ordering::SeqCst);
     wait_until("jobs go on", || {

@@ -1,4 +1,5 @@
-//! [`CheckTable`]: how often each check has passed, failed or was skipped in a batch, and whether that reaches its floor.
+//! [`CheckTable`]: how often each check passed, failed or was skipped in a batch, and whether it
+//! reached a verdict at least as often as its floor requires.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +26,8 @@ struct Row {
 }
 
 impl CheckTable {
-    /// Returns a table for runs that draw everything from their seeds. The default has no floors.
+    /// Returns a table with floors, for runs that draw everything from their seeds. The default
+    /// table has no floors.
     pub fn with_floors(level: Level, has_objects: bool) -> Self {
         let mut table = Self::default();
         for &checker in Checker::ALL {
@@ -75,7 +77,8 @@ impl CheckTable {
 
     fn floor(&self, row: &Row) -> u64 {
         let share = self.runs * row.floor_permille / 1_000;
-        // Chance varies a count by about its square root, which must not fail a small batch.
+        // Chance varies a count by about its square root. Lower the floor accordingly, so that a
+        // small batch does not fail by chance.
         share - (2 * share).isqrt()
     }
 }

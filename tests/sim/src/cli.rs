@@ -13,19 +13,20 @@ pub(crate) struct Cli {
     /// First seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) from: u64,
-    /// Level to run: `core` (only the sans-IO state machines, over an idealised Raft log) or `full` (the complete
-    /// product). By default both run, with one seed of `full` for every twenty of `core`.
+    /// Level to run: `core` (only the sans-IO state machines, over an idealised Raft log) or `full`
+    /// (the complete product). By default both run, with one seed of `full` for every twenty of
+    /// `core`.
     #[arg(long)]
     pub(crate) level: Option<Level>,
     /// Number of nodes at the start, instead of the number drawn from the seed.
     #[arg(long)]
     pub(crate) nodes: Option<u32>,
-    /// Spread the faults of a seed over this many virtual hours, with the lease settings of a wide-area cluster. Only
-    /// at the level `core`.
+    /// Spread the faults of a seed over this many virtual hours, with the lease settings of a
+    /// wide-area cluster. Only at the level `core`.
     #[arg(long, requires = "level")]
     pub(crate) hours: Option<u32>,
-    /// Replace Raft in all seeds: by an idealised external log at the level `core`, by a model of etcd at `full`.
-    /// Without this, the last third of the seeds of `full` runs on etcd.
+    /// Replace Raft in all seeds: by an idealised external log at the level `core`, by a model of
+    /// etcd at `full`. Without this, the last third of the seeds of `full` runs on etcd.
     #[arg(long, requires = "level", conflicts_with = "planted")]
     pub(crate) external_log: bool,
     /// At the level `full`, run the durable objects of the agent in place of `kv`.
@@ -53,7 +54,8 @@ pub(crate) struct Cli {
     /// Plant each known bug in turn and check that the simulator finds it.
     #[arg(long, conflicts_with = "seed")]
     pub(crate) planted: bool,
-    /// Plant this bug. Only in builds with `--cfg clusterkit_planted`, as `cargo xtask sim` makes them.
+    /// Plant this bug. Only in builds with `--cfg clusterkit_planted`, as `cargo xtask sim` makes
+    /// them.
     #[arg(long)]
     pub(crate) plant: Option<String>,
     /// Number of seeds that run at the same time.

@@ -1,4 +1,4 @@
-//! Plants each bug of `table`, and searches for a seed in which its check finds it.
+//! Plants each bug of `table`, and searches for a seed in which the bug's checker finds it.
 
 mod defaults;
 mod isolation;
@@ -48,7 +48,8 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     Ok(found_all)
 }
 
-/// Returns a seed in which the check of `row` finds its bug. It is an error if that seed also fails without the bug.
+/// Returns a seed in which the check of `row` finds its bug. It is an error if that seed also fails
+/// without the bug.
 fn find(cli: &Cli, row: &Row) -> Result<Option<u64>, String> {
     let mut cli = Cli {
         level: Some(row.level),
@@ -72,7 +73,8 @@ fn find(cli: &Cli, row: &Row) -> Result<Option<u64>, String> {
     Ok(found)
 }
 
-/// Runs the seeds of `row` until its check fails, and returns that seed. A run that another check ends first proves nothing.
+/// Runs the seeds of `row` until the row's check fails, and returns that seed. A run in which
+/// another check fails first proves nothing.
 fn search(
     pool: &Pool<'_>,
     row: &Row,

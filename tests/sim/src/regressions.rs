@@ -1,4 +1,5 @@
-//! Reads `regressions.txt`: the runs that have found a bug, each with its own fault schedule. `runner` runs them first.
+//! Reads `regressions.txt`: the runs that have found a bug, each with its own fault schedule.
+//! `runner` runs them first.
 
 use std::fmt;
 
@@ -9,7 +10,7 @@ const REGRESSIONS: &str = include_str!("../regressions.txt");
 pub(crate) struct Regression {
     pub(crate) level: Level,
     pub(crate) seed: u64,
-    /// `None` if the seed draws it.
+    /// The number of nodes, or `None` if it is drawn from the seed.
     pub(crate) nodes: Option<u32>,
     pub(crate) external_log: bool,
     pub(crate) objects: bool,

@@ -20,8 +20,8 @@ use sim_lab::CheckTable;
 use crate::cli::Cli;
 use crate::regressions;
 
-/// Timeout for one seed, which finds loops without an end. A cluster of 1,100 nodes takes over four minutes on a slow
-/// machine. Each hour of `--hours` adds the same time again.
+/// Timeout for one seed, which detects infinite loops. A cluster of 1,100 nodes takes over four
+/// minutes on a slow machine. Each hour of `--hours` adds the same time again.
 const SEED_MAX: Duration = Duration::from_secs(1_200);
 /// Number of violations that are shrunk and printed in full. Further ones are only counted.
 const SHOWN_MAX: usize = 5;
@@ -41,7 +41,8 @@ struct Tally {
     table: CheckTable,
 }
 
-/// Runs the regressions and the requested seeds. Returns true if every invariant held and no check ran too rarely.
+/// Runs the regressions and the requested seeds. Returns true if every invariant held and no check
+/// ran too rarely.
 pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     let watch = Stopwatch::start();
     let mut tally = Tally::default();
@@ -54,7 +55,7 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     };
     let mut reaches_floors = true;
     for (level, seeds) in levels {
-        // These options put some checks out of reach.
+        // With these options, some checks can never run.
         let is_narrowed = cli.nodes.is_some() || cli.hours.is_some() || cli.external_log;
         tally.table = if is_narrowed {
             CheckTable::default()
@@ -172,7 +173,7 @@ fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
             outcome.violation = Some(Violation::new("same-every-time", detail, Duration::ZERO));
         }
         if outcome.violation.is_some() {
-            // Not `bar.println`, which prints nothing without a terminal.
+            // `bar.println` is not used, because it prints nothing without a terminal.
             bar.suspend(|| println!("violation: seed {seed}: {}", rule(&outcome)));
             found.push(outcome);
         }
@@ -225,7 +226,7 @@ fn progress(seeds: u64) -> ProgressBar {
 fn chunks(cli: &Cli) -> impl Iterator<Item = (u64, u64)> {
     let size = match cli.level() {
         Level::Core => 250,
-        // New processes after a few seeds, so that one run cannot influence many later ones.
+        // A new process starts after a few seeds, so that one run cannot influence many later runs.
         Level::Full => 5,
     };
     let end = cli.from.saturating_add(cli.seeds);
@@ -340,8 +341,8 @@ impl<'a> Pool<'a> {
         })
     }
 
-    /// Runs `count` seeds from `from` on, with a new worker after each one that dies. Returns false
-    /// if the receiver of the outcomes is closed.
+    /// Runs `count` seeds, starting at `from`, and starts a new worker whenever one dies. Returns
+    /// false if the receiver of the outcomes is closed.
     fn work_off(&self, from: u64, count: u64, send: &Sender<Result<SeedOutcome, String>>) -> bool {
         let end = from + count;
         let mut at = from;

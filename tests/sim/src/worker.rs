@@ -1,4 +1,5 @@
-//! Runs seeds in this process: many with one line each for the runner, or one with its trace.
+//! Runs seeds in this process: either many seeds, with one line of output each for the runner, or
+//! one seed with its trace.
 
 use std::any::Any;
 use std::io::Read as _;

@@ -1,4 +1,5 @@
-//! [`CommandArgs`]: the options that all subcommands have, and the frame of every run, which the `report` uses too.
+//! [`CommandArgs`]: the options that all subcommands have, and the output before and after every
+//! measurement, which the `report` uses too.
 
 use std::path::{Path, PathBuf};
 
@@ -36,7 +37,8 @@ impl CommandArgs {
     }
 }
 
-/// Describes the machine before and after `measure`, which prints its tables and returns the same results as JSON.
+/// Describes the machine before and after `measure`, which prints its tables and returns the same
+/// results as JSON.
 pub(crate) fn framed(
     prints_json: bool,
     measure: impl FnOnce(&Machine) -> anyhow::Result<Value>,

@@ -1,4 +1,5 @@
-//! Percentiles, medians and ratios, and the tables of the subcommands. `row` has the table of the report.
+//! Percentiles, medians and ratios, and the tables of the subcommands. `row` has the table of the
+//! report.
 
 use std::time::Duration;
 
@@ -8,14 +9,15 @@ use xtask::ui;
 
 use super::row::number;
 
-/// Returns the middle one of `values`, the upper one of two.
+/// Returns the median of `values`. For an even count, it is the upper of the two middle values.
 pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_unstable_by(f64::total_cmp);
     sorted.get(sorted.len() / 2).copied().unwrap_or_default()
 }
 
-/// Returns the ratios of the values of the same round, sorted. Within one round, the machine changes least.
+/// Returns the ratio of `values` to `baseline` in each round, sorted. The speed of the machine
+/// changes least within one round.
 pub(crate) fn ratios(values: &[f64], baseline: &[f64]) -> Vec<f64> {
     let mut ratios = Vec::from_iter(values.iter().zip(baseline).map(|(own, base)| own / base));
     ratios.sort_unstable_by(f64::total_cmp);

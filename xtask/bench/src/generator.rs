@@ -1,7 +1,9 @@
-//! [`Load`]: the load generator. It sends prepared requests over plain sockets; `protocol` has their bytes.
+//! [`Load`]: the load generator. It sends prepared requests over plain sockets; `protocol` has
+//! their bytes.
 //!
-//! It shares the processors with the servers, and xtask is not optimised, so a real client would take more CPU than the
-//! server. Here a request costs little more than its system calls, whichever system gets it.
+//! The generator shares the processors with the servers, and this binary is not optimised, so a
+//! real client would take more CPU than the server. Here a request costs little more than its
+//! system calls, whichever system gets it.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -29,7 +31,7 @@ pub(crate) struct Load {
     pub(crate) protocol: Protocol,
     /// The addresses of the servers.
     pub(crate) servers: Vec<String>,
-    /// The clients take these in turn.
+    /// The operations, which the clients take in turn.
     pub(crate) operations: Vec<Operation>,
     pub(crate) clients: u16,
     /// If false, each request has a new connection.
@@ -75,7 +77,8 @@ impl Load {
         }
     }
 
-    /// Runs for `lasts`. Any response but a success is an error. Blocks the thread.
+    /// Runs the load for the duration `lasts`. Any response but a success is an error. Blocks the
+    /// thread.
     pub(crate) fn run(&self, lasts: Duration) -> anyhow::Result<Sample> {
         let (mut run, mut events) = Run::start(self, self.clients.into(), usize::MAX)?;
         let cpu_before = (cpu_seconds(&self.pids)?, thread_cpu_seconds()?);
@@ -90,14 +93,16 @@ impl Load {
             generator_cpu_us: (thread_cpu_seconds()? - cpu_before.1) * 1e6 / count,
             server_cpu_us: (cpu_seconds(&self.pids)? - cpu_before.0) * 1e6 / count,
         };
-        // Finds a request that never gets its response, and leaves the servers idle for the next load.
+        // Waiting for the outstanding requests detects one that never gets its response, and leaves
+        // the servers idle for the next load.
         run.limit = run.started;
         run.finish(&mut events)?;
         Ok(sample)
     }
 
-    /// Starts `per_second` operations for `lasts`, however slowly they finish, and returns their latencies. These include
-    /// the wait for a free client, so a pause of the server counts for every operation that it delays. Blocks the thread.
+    /// Starts `per_second` operations per second for the duration `lasts`, however slowly they
+    /// finish, and returns their latencies. The latencies include the wait for a free client, so a
+    /// pause of the server counts for every operation that it delays. Blocks the thread.
     pub(crate) fn latencies(
         &self,
         per_second: f64,
@@ -114,7 +119,7 @@ impl Load {
         is_done: &AtomicBool,
     ) -> anyhow::Result<Vec<Duration>> {
         let clients = usize::from(self.clients);
-        // The first operation of each client opens its connection, and does not count.
+        // The first operation of each client opens its connection, and is not measured.
         let (mut run, mut events) = Run::start(self, clients, clients)?;
         run.finish(&mut events)?;
         let mut queue = VecDeque::new();
@@ -154,7 +159,8 @@ impl Load {
         Ok(latencies)
     }
 
-    /// Sends every operation once, as fast as the clients get their responses, and returns the latencies. Blocks the thread.
+    /// Sends every operation once, as fast as the clients get their responses, and returns the
+    /// latencies. Blocks the thread.
     pub(crate) fn latencies_of_all(&self) -> anyhow::Result<Vec<Duration>> {
         let clients = usize::from(self.clients);
         let count = self.operations.len();
@@ -304,7 +310,8 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Sends the output of `session`. With one small request in flight, the socket always has room for it.
+/// Sends the output of `session`. With one small request in flight, the socket always has room for
+/// it.
 fn flush(stream: &mut TcpStream, session: &mut Session) -> anyhow::Result<()> {
     stream.write_all(&session.output)?;
     session.output.clear();
@@ -318,7 +325,8 @@ mod tests {
 
     use super::*;
 
-    /// Calls `run` with a load on a server that echoes lines. Also returns the number of lines that the server has got.
+    /// Calls `run` with a load on a server that echoes lines. Also returns the number of lines that
+    /// the server has got.
     fn on_echo<T>(requests: &[&str], run: fn(&Load) -> T) -> (T, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();

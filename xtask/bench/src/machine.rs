@@ -1,4 +1,5 @@
-//! [`Machine`]: the hardware and the versions of the peers, without which the figures of the report mean little.
+//! [`Machine`]: the hardware and the versions of the systems that ClusterKit is compared with,
+//! without which the figures of the report mean little.
 
 use std::fmt;
 use std::io::Write;

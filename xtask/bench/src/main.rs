@@ -1,7 +1,8 @@
 //! `cargo xtask bench`: measures clusters of real processes and prints the results.
 //!
-//! `subjects` has the measurements, which the `report` or a subcommand selects. They share the clusters of `nodes`, the
-//! load `generator`, and `figures`. Benchmarks of single functions are in the package `benches`.
+//! `subjects` has the measurements, which the `report` or a subcommand selects. They share the
+//! clusters of `nodes`, the load `generator`, and `figures`. Benchmarks of single functions are in
+//! the package `benches`.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -45,7 +46,8 @@ struct BenchArgs {
 enum What {
     /// Fill, restart and extend a cluster with much data, and measure its memory and its WAL.
     Memory(memory::MemoryArgs),
-    /// Measure the writes beside a slow, killed or far node, against etcd. Needs root, etcd and strace.
+    /// Measure the writes beside a slow, killed or far node, against etcd. Needs root, etcd and
+    /// strace.
     SlowNodes(slow_nodes::SlowNodesArgs),
     /// Load every core and check that no running node is marked down or called slow.
     Steady(steady::SteadyArgs),
@@ -54,7 +56,8 @@ enum What {
 }
 
 fn main() -> ExitCode {
-    // For the nodes that it starts: macOS allows 256 files.
+    // The nodes that this process starts inherit the limit, and macOS allows only 256 open files by
+    // default.
     clusterkit_base::net::raise_open_file_limit();
     let outcome = run(&BenchArgs::parse());
     outcome.map_or_else(

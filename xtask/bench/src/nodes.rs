@@ -1,6 +1,8 @@
-//! [`Nodes`]: the settled cluster on which every subject is measured, and the start of the peers.
+//! [`Nodes`]: the settled cluster on which every subject is measured. This module also starts etcd
+//! and Valkey for the comparisons.
 //!
-//! It waits for `/v1/settled`. Comparing the topologies of all nodes would cost them more than forming does.
+//! To detect that a cluster has settled, it polls `/v1/settled`. Comparing the topologies of all
+//! nodes would cost the nodes more than forming the cluster does.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -42,7 +44,7 @@ impl Nodes {
         let mut cluster = Cluster::new(program, node_args)?;
         for id in (1..=count).map(|number| format!("node-{number}")) {
             cluster.add(&id)?;
-            // Only `kv` reads flags.
+            // These options are set as environment variables, because only `kv` reads flags.
             cluster.set_option(&id, "CLUSTERKIT_PROFILE", node_args.profile.name())?;
             cluster.set_option(&id, "STORE", node_args.store.name())?;
         }
@@ -120,8 +122,8 @@ impl Nodes {
         convergence::whole(&self.cluster.view_of(FIRST).await?, &ids)
     }
 
-    /// Checks that the leader, the primaries and the in-sync replicas are still the same. Otherwise a measurement has
-    /// taken another path than its row says.
+    /// Checks that the leader, the primaries and the in-sync replicas are still the same. Otherwise
+    /// a measurement has taken another path than its row says.
     pub(crate) async fn check_unchanged(&self) -> anyhow::Result<()> {
         let epoch = self.cluster.settled_epoch(FIRST).await?;
         ensure!(epoch == self.epoch, "the topology changed meanwhile");
@@ -130,7 +132,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Returns a client, and those of 3,000 keys whose primary is `id`.
+    /// Returns a client, and the keys whose primary is `id`, out of 3,000 candidates.
     pub(crate) async fn keys_of(&self, id: &str) -> anyhow::Result<(Client, Vec<String>)> {
         let seeds = self.cluster.seeds();
         let client = Client::connect(seeds.iter().map(String::as_str)).await?;

@@ -1,4 +1,5 @@
-//! [`Programs`]: the binaries that the report measures, built in release mode or taken from a directory.
+//! [`Programs`]: the binaries that the report measures, built in release mode or taken from a
+//! directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ pub(crate) enum Program {
     Kv,
     Resp,
     Hooks,
-    /// Optimised for size.
+    /// The example `embed`, optimised for size.
     Embed,
     Measure,
     MeasureCalls,
@@ -75,7 +76,7 @@ impl Program {
 pub(crate) struct Programs(BTreeMap<Program, Outcome<PathBuf>>);
 
 impl Programs {
-    /// Finds the `needed` programs in `directory`, or builds them if there is none.
+    /// Finds the `needed` programs in `directory`, or builds them if no directory is given.
     pub(crate) fn prepare(
         needed: BTreeSet<Program>,
         directory: Option<&Path>,

@@ -29,9 +29,9 @@ const END_HEADERS: u8 = 4;
 pub(crate) enum Protocol {
     /// Requests of [`http`]. A success has the status 200 and one flat JSON object.
     Http,
-    /// The same, each with the next number as its `Idempotency-Key`.
+    /// Like `Http`, but each request has the next number as its `Idempotency-Key`.
     HttpWithIds(AtomicU64),
-    /// Requests of [`etcd_put`], over gRPC. etcd's JSON gateway would cost it much more CPU.
+    /// Requests of [`etcd_put`], over gRPC. Its JSON gateway would cost etcd much more CPU.
     EtcdPut,
     /// Commands of Valkey. A success is exactly this response.
     Resp(String),
@@ -68,7 +68,7 @@ pub(crate) struct Session {
     input: Vec<u8>,
     /// The number of gRPC calls so far.
     calls: u32,
-    /// Whether the current call has got its message. A failed call has only trailers.
+    /// Whether the current call has received its response message. A failed call has only trailers.
     has_message: bool,
 }
 
@@ -100,7 +100,8 @@ impl Session {
         self.has_message = false;
     }
 
-    /// Returns whether the response is complete with `bytes`, or an error if it is no success.
+    /// Consumes `bytes`, and returns whether the response is now complete. Returns an error if the
+    /// response is not a success.
     pub(crate) fn receive(&mut self, protocol: &Protocol, bytes: &[u8]) -> anyhow::Result<bool> {
         self.input.extend_from_slice(bytes);
         let input = self.input.as_slice();

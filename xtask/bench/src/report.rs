@@ -1,6 +1,7 @@
 //! `cargo xtask bench` without a subcommand: the performance report, beside etcd and Valkey.
 //!
-//! Each section returns rows, and `row` prints them. docs/reference/performance.md explains the method.
+//! Each section returns rows, and `row` prints them. docs/reference/performance.md explains the
+//! method.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -27,20 +28,23 @@ pub(crate) struct ReportArgs {
     /// Measure only these sections.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SECTIONS")]
     only: Vec<Section>,
-    /// Build nothing, and take `kv`, `resp`, `hooks`, `embed`, `measure`, `measure-calls`, `measure-hiqlite`, `sqlite`, `clusterkit`, `clusterkit-agent`, `kv-f3c2f78` and
+    /// Build nothing, and take `kv`, `resp`, `hooks`, `embed`, `measure`, `measure-calls`,
+    /// `measure-hiqlite`, `sqlite`, `clusterkit`, `clusterkit-agent`, `kv-f3c2f78` and
     /// `kv-56d6c244` from this directory. Rows whose program is missing are skipped.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Number of runs of each section, each on new processes. A row shows their median and range.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=99))]
     runs: u8,
-    /// Number of rounds of each load in a run, and of kills of each kind. The figure of the run is their median.
+    /// Number of rounds of each load in a run, and of kills of each kind. The figure of the run is
+    /// their median.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=99))]
     rounds: u8,
     /// Seconds that one round of a load takes.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=20))]
     seconds: u8,
-    /// Print the results as one JSON object on the last line. It is always saved as target/bench.json.
+    /// Print the results as one JSON object on the last line. It is always saved as
+    /// target/bench.json.
     #[arg(long)]
     json: bool,
 }
@@ -56,7 +60,8 @@ enum Section {
     Sqlite,
     /// Writes and reads of `kv`, against Valkey.
     Kv,
-    /// `OnDisk` with 200,000 records, against etcd and against the release 56d6c244, which is built for it.
+    /// `OnDisk` with 200,000 records, against etcd and against the release 56d6c244, which is built
+    /// for it.
     Records,
     /// `OnDisk` with 2 million records. Needs 15 GB of disk space.
     ManyRecords,
@@ -76,7 +81,8 @@ enum Section {
     Idle,
     /// The time from `kill -9` to the first write and read, against etcd.
     Failover,
-    /// Requests through `clusterkit-agent`, against nginx, and the failover when its application dies.
+    /// Requests through `clusterkit-agent`, against nginx, and the failover when its application
+    /// dies.
     Agent,
     /// A FastAPI handler on the objects of the agent, against the same on Valkey.
     Objects,

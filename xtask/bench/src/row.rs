@@ -1,4 +1,5 @@
-//! [`Row`]: one line of the report, as Markdown and as JSON. A figure that was not measured carries the reason.
+//! [`Row`]: one line of the report, as Markdown and as JSON. A figure that was not measured carries
+//! the reason.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -83,7 +84,7 @@ impl<T> Rounds<T> {
     }
 }
 
-/// A bound on the ratio of a row, or on its figure if it is compared with nothing.
+/// A bound on the ratio of a row, or on the row's own figure if it has no baseline.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Target {
@@ -91,7 +92,8 @@ enum Target {
     AtMost(f64),
 }
 
-/// One figure for each run of a section. One run without a figure leaves none.
+/// One figure for each run of a section. If one run has no figure, the figures of all runs are
+/// dropped.
 type Runs = Outcome<Vec<f64>>;
 
 #[derive(Debug)]
@@ -103,7 +105,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// `what` names the unit, too.
+    /// Creates a row. `what` describes the figure, including its unit.
     pub(crate) fn new(what: impl Into<String>, ours: Outcome<f64>) -> Self {
         Self {
             what: what.into(),
@@ -147,7 +149,7 @@ impl Row {
         matches!(self.missing(), Some(Missing::Failed(_)))
     }
 
-    /// Returns why a figure is missing. A failure comes before a skip.
+    /// Returns why a figure is missing. A failure takes precedence over a skip.
     fn missing(&self) -> Option<&Missing> {
         let baseline = self.baseline.iter().map(|(_, figure)| figure);
         let figures = baseline.chain([&self.ours]);
@@ -214,7 +216,7 @@ impl fmt::Display for Row {
     }
 }
 
-/// Appends `later` to `runs`. A failure comes before a skip.
+/// Appends `later` to `runs`. A failure takes precedence over a skip.
 fn append(runs: &mut Runs, later: Runs) {
     match (&mut *runs, later) {
         (Ok(figures), Ok(later)) => figures.extend(later),
@@ -224,7 +226,8 @@ fn append(runs: &mut Runs, later: Runs) {
     }
 }
 
-/// Formats the median of `figures`, followed by their range unless they all read the same.
+/// Formats the median of `figures`, followed by their range unless they are all equal after
+/// rounding.
 fn median_with_range(figures: &[f64]) -> String {
     let least = number(figures.iter().copied().fold(f64::INFINITY, f64::min));
     let most = number(figures.iter().copied().fold(f64::NEG_INFINITY, f64::max));
@@ -250,7 +253,8 @@ pub(crate) fn notes(rows: &[Row]) -> String {
     by_reason.into_iter().map(note).collect()
 }
 
-/// Formats a figure with three significant digits, or as a whole number if it has more or is one.
+/// Formats a figure with three significant digits. A figure that is an integer, or has more digits
+/// before the point, gets no decimals.
 pub(crate) fn number(figure: f64) -> String {
     if figure.fract() == 0.0 {
         return figure.to_string();

@@ -1,4 +1,5 @@
-//! [`Turns`]: runs the loads of a comparison in turn, so that a change in the machine's load affects all of them.
+//! [`Turns`]: runs the loads of a comparison in turn, so that a change in the machine's load
+//! affects all of them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +43,8 @@ pub(crate) fn rate(sample: &Outcome<Sample>) -> Outcome<f64> {
     Ok(sample.as_ref()?.per_second)
 }
 
-/// Returns the results of each of the `variants` in all `rounds`. Each round begins one variant later. Ends at the first error.
+/// Returns the results of each of the `variants` in all `rounds`. Each round begins one variant
+/// later than the round before. Stops at the first error.
 pub(crate) async fn rotate<V, T>(
     rounds: usize,
     variants: &[V],
@@ -73,7 +75,7 @@ fn medians(samples: &[Sample]) -> Sample {
 pub(crate) struct Turns {
     pub(crate) rounds: u8,
     pub(crate) lasts: Duration,
-    /// The rounds of every load in all runs so far, by its name.
+    /// The samples of every load in all runs so far, by the name of the load.
     samples: BTreeMap<String, Vec<Sample>>,
 }
 
@@ -96,8 +98,9 @@ impl Turns {
         results.map(|rounds| rounds.results().map(medians))
     }
 
-    /// Returns the rate of each of the `workloads` over that of the first one in the same round: the median of all rounds.
-    /// It varies much less than a ratio of medians on a machine whose speed changes.
+    /// Returns, for each of the `workloads`, the ratio of its rate to the first workload's rate in
+    /// the same round, as the median of all rounds. On a machine whose speed changes, this varies
+    /// much less than a ratio of medians.
     pub(crate) async fn ratios<const N: usize>(
         &mut self,
         what: &str,

@@ -61,7 +61,8 @@ fn memory(pid: u32, field: &str) -> anyhow::Result<u64> {
     Ok(kibibytes << 10)
 }
 
-/// The bytes that some processes have sent on each of their open TCP connections, by its two addresses.
+/// The bytes that some processes have sent on each of their open TCP connections, by the two
+/// addresses of the connection.
 pub(crate) struct Traffic(BTreeMap<(String, String), u64>);
 
 impl Traffic {

@@ -1,7 +1,9 @@
-//! `measure-hiqlite DIR ADDRESSES MILLIS` runs three nodes of hiqlite, which call fsync before they acknowledge. `ADDRESSES` are six, with commas.
+//! `measure-hiqlite DIR ADDRESSES MILLIS` runs three nodes of hiqlite, which call fsync before they
+//! acknowledge. `ADDRESSES` is a list of six addresses, separated by commas.
 //!
-//! The load runs in the process of the leader, which spares it a round trip. For 1 and for 64 callers, it prints the inserts and then the
-//! consistent reads per second. The table and the rows are those of `measure-calls sqlite`.
+//! The load runs in the process of the leader, which saves a round trip. For 1 and for 64 callers,
+//! the program prints the inserts and then the consistent reads per second. The table and the rows
+//! are the same as in `measure-calls sqlite`.
 
 use std::error::Error;
 use std::process::Stdio;
@@ -29,7 +31,7 @@ async fn main() -> Result<()> {
     };
     if let [id] = follower {
         let _node = start(id.parse()?, directory, addresses).await?;
-        // It ends with the leader.
+        // A follower exits when the leader's process does, which closes its standard input.
         tokio::io::stdin().read_to_end(&mut Vec::new()).await?;
         return Ok(());
     }

@@ -14,8 +14,9 @@ use std::{env, io};
 pub fn cargo() -> Command {
     let path = env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let mut command = Command::new(path);
-    // Cargo describes a package to this program in these variables. The build script of `ring` depends on
-    // them, so another cargo that sees them would compile `ring` and every crate above it again.
+    // Cargo describes a package to this program in these variables. The build script of `ring`
+    // depends on them, so another cargo that sees them would compile `ring` and every crate above
+    // it again.
     let names = env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     for name in names {
         if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
@@ -28,7 +29,8 @@ pub fn cargo() -> Command {
     command
 }
 
-/// Returns the variable `RUSTFLAGS` with the flag of `.cargo/config.toml`, which cargo ignores beside that variable.
+/// Returns the variable `RUSTFLAGS`, with the flag from `.cargo/config.toml` added. Cargo ignores
+/// the flags in that file when the variable is set.
 fn rustflags() -> String {
     let mut flags = env::var("RUSTFLAGS").unwrap_or_default();
     if !flags.contains("tokio_unstable") {
@@ -37,7 +39,8 @@ fn rustflags() -> String {
     flags
 }
 
-/// Returns a command that builds and starts the simulator. Its planted bugs are compiled, but stay off without `--plant`.
+/// Returns a command that builds and starts the simulator. Its planted bugs are compiled, but stay
+/// off without `--plant`.
 pub fn simulator() -> Command {
     let mut cargo = cargo();
     cargo.args(["run", "--profile=sim", "--package=sim-lab", "--"]);
@@ -45,7 +48,8 @@ pub fn simulator() -> Command {
     cargo
 }
 
-/// Returns cargo's options that undo the optimisations and assertions with which the workspace builds some crates for its tests.
+/// Returns cargo's options that undo the optimisations and assertions with which the workspace
+/// builds some crates for its tests.
 pub fn unoptimised() -> io::Result<Vec<String>> {
     let manifest = std::fs::read_to_string(root()?.join("Cargo.toml"))?;
     let optimised = manifest
@@ -75,7 +79,8 @@ pub fn run_command(command: &mut Command) -> io::Result<()> {
     }
 }
 
-/// Replaces this process by `command`, or on Windows exits with its exit code. Returns only if it cannot start.
+/// Replaces this process by `command`, or on Windows exits with its exit code. Returns only if it
+/// cannot start.
 pub fn exec(command: &mut Command) -> io::Error {
     #[cfg(unix)]
     return std::os::unix::process::CommandExt::exec(command);

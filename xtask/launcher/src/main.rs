@@ -1,5 +1,5 @@
-//! What `cargo xtask` starts. It runs the tasks that only call cargo. For all others, it builds and starts `xtask`, which
-//! also has the help of every task.
+//! The program that `cargo xtask` starts. It runs the tasks that only call cargo. For all other
+//! tasks, it builds and starts `xtask`, which also has the help of every task.
 #![allow(
     clippy::print_stderr,
     reason = "a command-line program talks to its terminal"
@@ -61,10 +61,12 @@ impl<'a> Task<'a> {
             Self::Dev { options } => {
                 let binaries = ["--bin=clusterkit", "--bin=kv"];
                 if built("xtask").exists() {
-                    // Most libraries are built already, as the whole workspace needs them.
+                    // Most libraries are built already, with the features that the whole workspace
+                    // needs.
                     build(&binaries)?;
                 } else {
-                    // The first cluster of a clone needs nothing that is only for tests.
+                    // The first cluster in a fresh clone should not have to build anything that is
+                    // only for tests.
                     let packages = ["build", "-p=clusterkit-cli", "-p=clusterkit-examples"];
                     run_command(cargo().args(packages).args(binaries).args(unoptimised()?))?;
                 }

@@ -4,14 +4,17 @@ use std::io;
 
 use crate::{command, root, run_command, works};
 
-/// The tests that compile the manual's programs in other packages. They run cargo, and so belong to a step of their own.
+/// The tests that compile the manual's programs in other packages. They run cargo, and so belong to
+/// a step of their own.
 pub const OUTSIDE: &str = "outside::";
-/// The same for the tests that convert format 1.
+/// The name filter for the tests that convert format 1. They also run cargo, and so belong to a
+/// step of their own.
 pub const MIGRATED: &str = "after_its_migration";
 /// The package whose selection gives every crate the features that it has in the whole workspace.
 pub const FEATURES: &str = "workspace-features";
 
-/// The tests that need etcd are those of modules with this name, and the integration tests of [`ETCD_PACKAGE`].
+/// The tests that need etcd are those of modules with this name, and the integration tests of
+/// [`ETCD_PACKAGE`].
 const ETCD_MODULE: &str = "etcd::";
 const ETCD_PACKAGE: &str = "clusterkit-etcd";
 const NGINX_TEST: &str = "nginx::the_dashboard";
@@ -28,14 +31,14 @@ const UNIX_TESTS: [&str; 8] = [
     "stopping::a_signal_stops_the_node",
 ];
 
-/// The tests that listen on other loopback addresses than 127.0.0.1, which macOS lacks.
+/// The tests that listen on loopback addresses other than 127.0.0.1. macOS lacks those addresses.
 const LOOPBACK_TESTS: [&str; 3] = [
     "dns::new_connections_use",
     "dns::a_node_whose_name",
     "rule_21_one_host_name",
 ];
 
-/// The tests to run. Where a test is decides its tier.
+/// The tests to run. The location of a test decides its tier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "only xtask uses it")]
 pub enum Tests<'a> {
@@ -53,7 +56,8 @@ impl Tests<'_> {
     /// Returns cargo's options that select the packages.
     fn packages(self) -> String {
         match self {
-            // Its files are the simulator's, and are tested there.
+            // `sim-disk` consists of the simulator's files, which are tested in the simulator's
+            // package.
             Self::Unit | Self::Integration => String::from("--workspace --exclude sim-disk"),
             Self::Package(name) | Self::Library(name) => format!("-p {name} -p {FEATURES}"),
         }
@@ -70,8 +74,8 @@ impl Tests<'_> {
     }
 }
 
-/// Runs those of `tests` whose names contain one of `filters`. Leaves out the tests whose server is not installed, and
-/// returns these servers.
+/// Runs the `tests` whose names contain one of `filters`. Leaves out the tests whose server is not
+/// installed, and returns the names of these servers.
 pub fn run(tests: Tests<'_>, filters: &[&str]) -> io::Result<Vec<&'static str>> {
     let mut skips = vec![OUTSIDE, MIGRATED];
     let has_integration = matches!(tests, Tests::Integration | Tests::Package(_));
@@ -96,7 +100,7 @@ pub fn run(tests: Tests<'_>, filters: &[&str]) -> io::Result<Vec<&'static str>> 
     skips.extend(LOOPBACK_TESTS.iter().filter(|_| cfg!(target_os = "macos")));
     let cargo = |line: String, filters: &[&str]| {
         let mut cargo = command(&format!("cargo {line}"));
-        // Whoever tests one package is about to edit it again.
+        // Whoever tests one package is about to edit it again, so it is compiled incrementally.
         let is_one = matches!(tests, Tests::Package(_) | Tests::Library(_));
         if cfg!(unix) && is_one && std::env::var_os("RUSTC_WRAPPER").is_none() {
             cargo.env("RUSTC_WRAPPER", root()?.join("xtask/launcher/incremental"));
@@ -109,7 +113,7 @@ pub fn run(tests: Tests<'_>, filters: &[&str]) -> io::Result<Vec<&'static str>> 
     let packages = tests.packages();
     let targets = tests.targets();
     if tests == Tests::Package("manual") {
-        // It runs these binaries of other packages.
+        // The tests of the manual run these binaries of other packages.
         build("--workspace --bin=clusterkit --bin=kv --example=notes")?;
     }
     if has_integration {
@@ -139,7 +143,7 @@ pub fn run(tests: Tests<'_>, filters: &[&str]) -> io::Result<Vec<&'static str>> 
 /// Returns the servers that some tests need, and that are not installed.
 fn missing_servers() -> Vec<&'static str> {
     let mut missing = Vec::new();
-    // The tests control both with signals.
+    // The tests control both servers with signals, which Windows lacks.
     if cfg!(windows) || !(works("etcd --version") && works("etcdctl version")) {
         missing.push("etcd");
     }

@@ -1,8 +1,9 @@
-//! [`Cluster`]: checks that the directories make up one cluster, and decides which log and which records are current.
+//! [`Cluster`]: checks that the directories make up one cluster, and decides which log and which
+//! records are current.
 //!
-//! It follows what f3c2f78 would do after a restart. Among a quorum of the voters, the most up-to-date log has every
-//! committed entry, and its node would win the election and commit the rest. A new primary merges the records of the
-//! in-sync replicas by version.
+//! It follows what the release f3c2f78 would do after a restart. Among a quorum of the voters, the
+//! most up-to-date log has every committed entry, and its node would win the election and commit
+//! the rest. A new primary merges the records of the in-sync replicas by version.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Assembles the cluster from `sources`. `without` names the members whose directories are lost.
+    /// Assembles the cluster from `sources`. `without` names the members whose directories are
+    /// lost.
     pub(crate) fn assemble(sources: Vec<Source>, without: &[String]) -> anyhow::Result<Self> {
         let logs = sources.iter().filter_map(|source| Some((source, source.log.as_ref()?)));
         let (newest, log) = logs.clone().max_by_key(|(_, log)| log.last()).context(
@@ -77,7 +79,7 @@ impl Cluster {
             (None, kv) => kv.as_ref().and_then(|kv| self.state.node(kv.owner.1)),
         };
         let Some(node) = node else {
-            // Common, because a node of f3c2f78 leaves the cluster when it shuts down.
+            // This is common, because a node of f3c2f78 leaves the cluster when it shuts down.
             eprintln!(
                 "warning: {shown} is skipped: its node has left, was replaced or never joined"
             );
@@ -128,7 +130,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks each set of voters: a joint configuration has two.
+    /// Checks that the logs of a quorum are present, for each set of voters. A joint configuration
+    /// has two sets.
     fn check_quorum(&self) -> anyhow::Result<()> {
         for voters in &self.head.membership.voters {
             let present = voters
@@ -149,7 +152,8 @@ impl Cluster {
 
     /// Returns the last version and the live records of a partition.
     ///
-    /// Replicas that are behind are not merged in: they may hold writes of a deposed primary, and lack tombstones.
+    /// Replicas that are behind are not merged in: they may hold writes of a deposed primary, and
+    /// lack tombstones.
     pub(crate) fn records(
         &self,
         id: PartitionId,
@@ -160,7 +164,8 @@ impl Cluster {
         if files.is_empty() && !partition.is_unplaced() {
             let names = partition.in_sync().map(|node| self.state.name_of(node));
             let names = names.collect::<Vec<_>>().join(", ");
-            // The cluster would serve the partition from such a node as if nothing were lost.
+            // If an in-sync replica were converted without `kv.redb`, the cluster would serve the
+            // partition from it as if nothing were lost.
             ensure!(
                 !partition.in_sync().any(|node| self.members.contains_key(&node)),
                 "no in-sync replica of partition {id} ({names}) has kv.redb: restore the file, \

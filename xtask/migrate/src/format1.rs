@@ -1,7 +1,7 @@
 //! [`Source`]: reads a data directory of format 1. `format2` writes the new one.
 //!
-//! Format 1 encodes every value as a version byte and bincode, like the frames of format 2. Log entries even have the
-//! same layout, apart from the encoding of their commands.
+//! Format 1 encodes every value as a version byte and bincode, like the frames of format 2. Log
+//! entries even have the same layout, apart from the encoding of their commands.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -84,8 +84,8 @@ pub(crate) struct Version {
 pub(crate) type Record = (Version, Option<Bytes>);
 
 impl Source {
-    /// Locks the directory at `path`, and opens copies of its databases in `scratch`: redb writes to every file that
-    /// it opens.
+    /// Locks the directory at `path`, and opens copies of its databases in `scratch`: redb writes
+    /// to every file that it opens.
     pub(crate) fn open(path: &Path, scratch: &Path) -> anyhow::Result<Self> {
         let locks = [lock(path, "clusterkit.lock")?, lock(path, "kv.lock")?];
         fs::create_dir(scratch)?;
@@ -132,7 +132,7 @@ fn lock(directory: &Path, name: &str) -> anyhow::Result<Option<File>> {
     }
 }
 
-/// Lets `read` see a verified copy of the database `name`, if `directory` has it.
+/// Calls `read` with a verified copy of the database `name`, if `directory` has that database.
 fn read_copy<T>(
     directory: &Path,
     scratch: &Path,
@@ -216,7 +216,7 @@ impl RaftLog {
         for EntryV1 { id, payload } in &self.entries {
             let index = id.index;
             let next = head.last.map_or(0, |last| last.index + 1);
-            // The snapshot covers the entry, or has replaced the log that it belongs to.
+            // The snapshot covers the entry, or has replaced the log to which the entry belongs.
             if index < next || head.last.is_some_and(|last| id.term < last.term) {
                 continue;
             }

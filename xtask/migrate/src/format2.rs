@@ -1,8 +1,9 @@
 //! Writes `clusterkit.redb` and `replica.log` in format 2, which every later release reads.
 //! `format1` reads the old files.
 //!
-//! The types here mirror private ones of `clusterkit-raft` and `clusterkit-replica`, so that the converter need not
-//! compile these crates. The test `releases` of `clusterkit-examples` starts `kv` on the result.
+//! The types here mirror private types of `clusterkit-raft` and `clusterkit-replica`, so that the
+//! converter need not compile these crates. The test `releases` of `clusterkit-examples` starts
+//! `kv` on the result.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -90,7 +91,7 @@ pub(crate) fn write_raft(
         raft_id,
         disk,
     };
-    // Each node has voted for itself in the last term, so the next leader has a later one.
+    // Each node has voted for itself in the last term, so the next leader has a later term.
     let vote = VoteV1 {
         term: cluster.term,
         node: raft_id.0,

@@ -1,9 +1,10 @@
-//! Converts the data directories of a stopped cluster from format 1 (f3c2f78) to format 2. Run it with
-//! `cargo xtask migrate`; docs/guides/operations/migrate.md is its manual.
+//! Converts the data directories of a stopped cluster from format 1 (f3c2f78) to format 2. Run it
+//! with `cargo xtask migrate`; docs/guides/operations/migrate.md is its manual.
 //!
-//! `format1` reads copies of the old files and replays the Raft log by the old rules. `cluster` decides which log and
-//! which records are current, `state` maps the replicated state, and `format2` writes the new files. This file stages
-//! the output, so that it appears whole or not at all.
+//! `format1` reads copies of the old files and replays the Raft log by the old rules. `cluster`
+//! decides which log and which records are current, `state` maps the replicated state, and
+//! `format2` writes the new files. This file stages the output, so that it appears whole or not at
+//! all.
 
 mod cluster;
 #[path = "../../../clusterkit-raft/src/frames/codec.rs"]
@@ -29,7 +30,8 @@ use crate::format2::Wal;
 
 const USAGE: &str = "usage: clusterkit-migrate --out NEW_DIR [--without NODE]... DATA_DIR...";
 
-/// The files of a data directory that the conversion replaces. A `replica.log` is left by a failed start of 65e241e.
+/// The files of a data directory that the conversion replaces. A `replica.log` may have been left
+/// behind by a failed start of the release 65e241e.
 const REPLACED: [&str; 8] = [
     "clusterkit.redb",
     "clusterkit.redb.new",
@@ -168,7 +170,8 @@ fn directory_name(node: &str) -> String {
     }
 }
 
-/// Copies a directory without the entries `except`. Leaves out sockets and pipes, which hold no data.
+/// Copies a directory without the entries `except`. Leaves out sockets and pipes, which hold no
+/// data.
 fn copy_directory(from: &Path, to: &Path, except: &[&str]) -> anyhow::Result<()> {
     DirBuilder::new().mode(0o700).create(to)?;
     for entry in fs::read_dir(from).with_context(|| format!("cannot list {}", from.display()))? {

@@ -1,6 +1,7 @@
-//! Maps the replicated state of f3c2f78 to that of this build.
+//! Maps the replicated state of the release f3c2f78 to the state of this build.
 //!
-//! The fields of both are private, so the mapping edits their JSON form. What it does not name is the same in both.
+//! The fields of both states are private, so the mapping edits their JSON form. Every field that it
+//! does not name is the same in both.
 
 use anyhow::{Context, anyhow};
 use clusterkit_core::id::DiskId;
@@ -8,7 +9,8 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::store::Label;
 use serde_json::{Value, json};
 
-/// Returns `old` as a state of this build. `has_records`: whether the nodes get a `replica.log`.
+/// Returns `old` as a state of this build. `has_records` says whether the nodes get a
+/// `replica.log`.
 pub(crate) fn upgrade(
     old: &core_f3c2f78::state::ClusterState,
     has_records: bool,
@@ -16,7 +18,8 @@ pub(crate) fn upgrade(
     let mut state = serde_json::to_value(old)?;
     state["primaries_outdated"] = state["roles_stale"].take();
     state["eligibility_changed_at"] = state["judged_at"].take();
-    // The levels of format 1 had other meanings. The level rises when the nodes announce themselves.
+    // The feature levels of format 1 had other meanings. The level rises when the nodes announce
+    // themselves.
     state["feature_level"] = json!(0);
     cancel_leaves(&mut state);
     for list in ["nodes", "departed"] {
@@ -57,15 +60,15 @@ pub(crate) fn upgrade(
     Ok(state)
 }
 
-/// Returns the label of a store that every one of `starts` processes has used. With it, a node notices a lost
-/// `replica.log`.
+/// Returns the label that a store has after each of the node's `starts` processes has used it. With
+/// this label, a node notices a lost `replica.log`.
 pub(crate) fn label(disk: DiskId, starts: u64) -> Label {
     let first = Label::next(None, disk, 1);
     (2..=starts).fold(first, |label, start| Label::next(Some(label), disk, start))
 }
 
-/// Cancels the leaves that graceful shutdowns have begun. The restart of a node does that too, but the new leader might
-/// complete the leave first, and so stop the node.
+/// Cancels the leaves that graceful shutdowns have begun. A restarting node cancels its leave too,
+/// but the new leader might complete the leave first, and so stop the node.
 fn cancel_leaves(state: &mut Value) {
     let mut drains = state["drains"].take();
     for node in items(&mut state["nodes"]) {

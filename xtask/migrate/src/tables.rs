@@ -1,4 +1,5 @@
-//! The tables of `clusterkit.redb` and the checksums of their values, which are the same in both formats.
+//! The tables of `clusterkit.redb` and the checksums of their values, which are the same in both
+//! formats.
 
 use anyhow::Context;
 use redb::TableDefinition;

@@ -1,5 +1,6 @@
-//! Runs the converter on the samples of f3c2f78, and on what an operator may make of them. The test `releases` of
-//! `clusterkit-examples` starts nodes on its results.
+//! Runs the converter on the sample directories of f3c2f78, and on variations of them that an
+//! operator may produce. The test `releases` of `clusterkit-examples` starts nodes on the
+//! converter's results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -103,7 +104,8 @@ impl Workdir {
         partitions
     }
 
-    /// Checks that `nodes` together have the records of `sample`, and no other version of any.
+    /// Checks that `nodes` together have the records of `sample`, and no other version of any
+    /// record.
     fn has_records_of(&self, sample: &str, nodes: impl IntoIterator<Item = u32>) {
         let manifest = fs::read(format!("{SAMPLES}/f3c2f78/{sample}.json")).unwrap();
         let manifest: Value = serde_json::from_slice(&manifest).unwrap();
@@ -116,7 +118,7 @@ impl Workdir {
     }
 }
 
-/// Returns everything below `directory`; a directory has no content.
+/// Returns every path below `directory` with its content, which is `None` for a directory.
 fn tree(directory: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(directory).unwrap() {

@@ -1,4 +1,5 @@
-//! The last lines of `cargo xtask test`: the result and the cost of each step, and the tests that were left out.
+//! The last lines of `cargo xtask test`: the result and the cost of each step, and the tests that
+//! were left out.
 
 use std::fmt;
 use std::path::Path;
@@ -40,7 +41,8 @@ impl Report {
     }
 }
 
-/// All that a step has run has passed, but it had to leave this out.
+/// The error of a step whose tests have all passed, but which had to leave out the tests that the
+/// string describes.
 #[derive(Debug)]
 pub(super) struct Incomplete(pub(super) String);
 
@@ -93,7 +95,8 @@ pub(super) fn summarize(reports: &[Report]) -> (String, Vec<String>) {
     (lines + &totals, failed)
 }
 
-/// Counts the integration tests in their source, because compiling them takes minutes. A few depend on the platform.
+/// Counts the integration tests in their source, because compiling them takes minutes. A few depend
+/// on the platform.
 pub(super) fn count_integration_tests() -> anyhow::Result<usize> {
     let metadata = metadata()?;
     let packages = metadata["packages"].as_array().into_iter().flatten();

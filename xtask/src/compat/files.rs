@@ -26,7 +26,8 @@ pub(super) fn read(folder: &Path, wanted: impl Fn(&str) -> bool) -> anyhow::Resu
     Ok(files)
 }
 
-/// Makes `files` the only files in `folder`. Leaves those alone that are unchanged, or cargo would compile them again.
+/// Makes `files` the only files in `folder`. Unchanged files are not rewritten, because cargo would
+/// compile them again.
 pub(super) fn mirror(folder: &Path, files: &Files) -> anyhow::Result<()> {
     for (path, text) in files {
         let path = folder.join(path);

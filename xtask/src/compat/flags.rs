@@ -7,7 +7,8 @@ use syn::{Attribute, Fields, GenericArgument, Item, Meta, PathArguments, Type};
 
 use super::source::{Source, string};
 
-/// Returns the subcommands and long flags of `program`, each with the command that has it: `clusterkit ready --wait`.
+/// Returns the subcommands and long flags of `program`, each with the command that has it:
+/// `clusterkit ready --wait`.
 pub(super) fn list<'a>(
     program: &str,
     sources: impl Iterator<Item = &'a Source>,

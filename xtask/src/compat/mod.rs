@@ -1,7 +1,9 @@
-//! `cargo xtask compat`: checks that what the manual of the previous release shows works with this build.
+//! `cargo xtask compat`: checks that what the manual of the previous release shows works with this
+//! build.
 //!
-//! `names` finds the variables, flags, routes and metrics that are gone, and `programs` runs the programs and
-//! templates. A break passes only with its upgrade step in the changelog, which `steps` reads.
+//! `names` finds the variables, flags, routes and metrics that are gone, and `programs` runs the
+//! programs and templates. A breaking change passes only if the changelog has an upgrade step for
+//! it. `steps` reads these steps.
 
 mod files;
 mod flags;
@@ -23,7 +25,8 @@ const INTERNAL_PAGES: [&str; 2] = ["docs/develop.md", "docs/source.md"];
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let root = root()?;
-    // A new error, because `Skipped` would let a clone without the history pass.
+    // The error is replaced by a new one, because `Skipped` would let a clone without the git
+    // history pass.
     let release = check_out(&root, PREVIOUS_RELEASE)
         .map_err(|error| anyhow!("the compatibility check needs the git history: {error:#}"))?;
     let changelog = fs::read_to_string(root.join("CHANGELOG.md"))?;

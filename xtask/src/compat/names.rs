@@ -1,7 +1,8 @@
 //! The variables, flags, routes and metrics that a source tree defines.
 //!
-//! The same patterns read the previous release and this build, so the names of other tools in the manual are ignored.
-//! If the source takes a form that they do not know, its names count as gone: extend the patterns then.
+//! The same patterns read the previous release and this build, so the names of other tools in the
+//! manual are ignored. If the source defines names in a form that the patterns do not know, those
+//! names count as gone. Extend the patterns in that case.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,7 +25,8 @@ const CRATES: [&str; 6] = [
     "clusterkit-replica",
 ];
 
-/// The programs with flags of their own: the name, the crate, and how the paths of its arguments' files begin.
+/// The programs with flags of their own. Each entry has the program's name, its crate, and the path
+/// prefix of the files that define its arguments.
 const PROGRAMS: [(&str, &str, &str); 3] = [
     ("clusterkit", "clusterkit-cli", ""),
     (AGENT, AGENT, ""),
@@ -34,7 +36,7 @@ const PROGRAMS: [(&str, &str, &str); 3] = [
 /// The files of `clusterkit-http` that list its endpoints. Other crates use axum's `route`.
 const ENDPOINT_TABLES: [&str; 2] = ["routes/endpoint.rs", "routes/openapi.rs"];
 
-/// What the exposition adds to the name of a metric in the source.
+/// The suffixes that the exposition format adds to the name that a metric has in the source.
 const METRIC_SUFFIXES: [&str; 4] = ["_total", "_seconds", "_bytes", "_info"];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,7 +48,8 @@ pub(super) struct Name {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    /// With its crate, because one program may set a variable that another one has stopped reading.
+    /// An environment variable and its crate. The crate matters because one program may set a
+    /// variable that another program has stopped reading.
     Variable(&'static str),
     /// A flag or a subcommand.
     Flag,
@@ -55,10 +58,11 @@ enum Kind {
 }
 
 impl Name {
-    /// Returns whether `page` shows this name. For a flag, it need not show the command too.
+    /// Returns whether `page` shows this name. For a flag, the page need not show the command too.
     pub(super) fn is_shown_in(&self, page: &str) -> bool {
         let name = self.text.rsplit(' ').next().unwrap_or_default();
-        // The manual writes the values in a path in many ways.
+        // The manual writes path parameters in many ways, so only the text before the first
+        // parameter is compared.
         let name = name.split('{').next().unwrap_or_default();
         let is_word = |letter: char| letter.is_alphanumeric() || "_-".contains(letter);
         page.match_indices(name).any(|(start, _)| {
@@ -70,7 +74,7 @@ impl Name {
     }
 }
 
-/// Fails if `present` lacks a `promised` name that no step excuses.
+/// Fails if `present` lacks a `promised` name that no upgrade step excuses.
 pub(super) fn check(
     promised: &BTreeSet<Name>,
     present: &BTreeSet<Name>,
@@ -138,7 +142,8 @@ fn in_source(package: &'static str, source: &Source) -> anyhow::Result<Vec<Name>
     Ok(names)
 }
 
-/// A variable has our prefix, is given to `env`, begins a row of the node's table, or is in a list of variables.
+/// A variable has our prefix, is given to `env`, begins a row of the node's table, or is in a list
+/// of variables.
 fn is_variable(text: &str, before: &[&str], after: &[&str]) -> bool {
     let is_name = |letter: char| letter.is_ascii_uppercase() || letter == '_';
     let is_list_part = |token: &&&str| **token == "," || string(token).is_some();

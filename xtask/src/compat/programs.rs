@@ -1,6 +1,8 @@
-//! Runs the programs and templates of the previous release against this build, with the edits of the upgrade steps.
+//! Runs the programs and templates of the previous release against this build, with the edits of
+//! the upgrade steps.
 //!
-//! The tests that run today's manual do the work: `RELEASED_MANUAL` gives them the release's in its place.
+//! The tests that run the current manual do the work. The variable `RELEASED_MANUAL` makes them run
+//! the manual of the previous release instead.
 
 use std::path::Path;
 
@@ -30,7 +32,7 @@ pub(super) fn run(
     steps: &UpgradeSteps,
 ) -> anyhow::Result<()> {
     for (path, text) in read(&release.join(TEMPLATES), |_| true)? {
-        // The other files are the command itself.
+        // The other files are the source of the command `clusterkit new` itself, not templates.
         if path.starts_with("python/") || text.contains("fn main(") {
             manual.insert(format!("templates/{path}"), text);
         }

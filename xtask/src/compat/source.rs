@@ -24,7 +24,8 @@ impl Source {
         Ok(files.map(|(path, text)| Self { path, text }).collect())
     }
 
-    /// Returns the tokens, also those inside macros. A string has its quotes, and each bracket is a token.
+    /// Returns the tokens, also those inside macros. A string has its quotes, and each bracket is a
+    /// token.
     pub(super) fn tokens(&self) -> anyhow::Result<Vec<String>> {
         let stream = self.text.parse::<TokenStream>().ok();
         let stream = stream.with_context(|| format!("{} is not Rust", self.path))?;

@@ -1,7 +1,7 @@
-//! [`UpgradeSteps`]: the deliberate breaks that the changelog declares for this version.
+//! [`UpgradeSteps`]: the deliberate breaking changes that the changelog declares for this version.
 //!
-//! A step is a bullet under `### Upgrade steps`. The code spans that begin it name what is gone. A block of the language
-//! `diff` in it is the edit that programs need.
+//! A step is a bullet under `### Upgrade steps`. The code spans at its beginning name what is gone.
+//! A `diff` code block in the step is the edit that programs need.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,8 @@ pub(super) struct UpgradeSteps {
 }
 
 impl UpgradeSteps {
-    /// Reads the steps of `version`. Its heading says "unreleased", or has a date on the commit of the release.
+    /// Reads the steps of `version`. After the version, its heading says "unreleased", or has a
+    /// date in the commit that makes the release.
     pub(super) fn parse(changelog: &str, version: &str) -> Self {
         let is_heading = |line: &str| line.split(' ').take(2).eq(["##", version]);
         let version = changelog.lines().skip_while(|line| !is_heading(line));

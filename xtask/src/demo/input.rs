@@ -15,7 +15,8 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// Reads `file` with one record per line, or every tracked file of this repository without it.
+    /// Reads `file` with one record per line. Without a `file`, reads every tracked file of this
+    /// repository.
     pub(super) fn read(file: Option<&Path>) -> anyhow::Result<Self> {
         let input = match file {
             Some(file) => {

@@ -35,8 +35,8 @@ pub(crate) struct DemoArgs {
     program: ProgramArgs,
 }
 
-/// Three, four and five nodes can share this number evenly, so every node is the primary of many
-/// partitions, also the leader.
+/// The number of partitions. Three, four and five nodes can share it evenly, so every node,
+/// including the leader, is the primary of many partitions.
 const PARTITIONS: u32 = 240;
 
 /// Runs the demo.

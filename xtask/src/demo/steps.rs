@@ -213,7 +213,8 @@ impl Demo {
         headline(&format!("4. restart {id} on its disk"));
         let mark = self.cluster.mark().await?;
         let watch = Stopwatch::start();
-        // The node that bootstrapped the cluster was started without seeds. It finds the cluster through its disk.
+        // The node that bootstrapped the cluster was started without seeds. It finds the cluster
+        // through its disk.
         self.cluster.restart(id)?;
         let view = self.healed("the cluster to recover").await?;
         self.finish(&format!("restart {id}"), watch, &mark, &view)
@@ -339,7 +340,7 @@ impl Demo {
             .await
     }
 
-    /// Prints a line now and again below the table at the end.
+    /// Prints a line immediately, and once more below the table at the end.
     fn note(&mut self, text: String) {
         say(&text);
         self.notes.push(text);
@@ -381,8 +382,8 @@ impl Demo {
         Ok(())
     }
 
-    /// Prints the number of replicas copied and the minimum. Fails if the cluster copied more than necessary or cannot
-    /// prove the minimum.
+    /// Prints the number of replicas copied and the minimum. Fails if the cluster copied more than
+    /// necessary or cannot prove the minimum.
     async fn moved(&self, mark: &Mark, view: &View) -> anyhow::Result<(usize, usize)> {
         let movement = self.cluster.moved_since(mark).await?;
         let moved = movement.copied;

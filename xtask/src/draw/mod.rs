@@ -1,4 +1,5 @@
-//! `cargo xtask draw`: draws the pictures of `docs/reference/hashing.md` from real plans of the solver.
+//! `cargo xtask draw`: draws the pictures of `docs/reference/hashing.md` from real plans of the
+//! solver.
 //!
 //! Every number in a picture comes from a plan that is computed here and checked by
 //! `placement::verify`. `--check` writes nothing and fails if a picture is out of date. `svg` turns

@@ -97,8 +97,8 @@ fn nodes(specs: &[Spec]) -> anyhow::Result<Vec<PlacementNode>> {
     specs.iter().map(known).collect()
 }
 
-/// Places the partitions on the nodes before the event, and from there on the nodes after it.
-/// Checks both plans.
+/// Places the partitions on the nodes before the event, and then, starting from that placement, on
+/// the nodes after the event. Checks both plans.
 fn play(scene: &Scene) -> anyhow::Result<(PlacementInput, Placement)> {
     let strategy = MinimalMove::new();
     let first = PlacementInput::new(PARTITIONS, scene.factor, nodes(scene.before)?);

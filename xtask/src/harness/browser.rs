@@ -78,7 +78,7 @@ impl Browser {
         Ok(())
     }
 
-    /// Opens the page again, and runs `script` before its own scripts.
+    /// Reloads the page, and runs `script` before the page's own scripts.
     pub async fn reopen_after(&self, script: &str) -> anyhow::Result<()> {
         let command = "Page.addScriptToEvaluateOnNewDocument";
         let body = json!({"cmd": command, "params": {"source": script}});

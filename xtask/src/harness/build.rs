@@ -60,8 +60,8 @@ pub fn build_small(program: &str) -> anyhow::Result<PathBuf> {
     build(&root()?, program, &["--profile", "small"])
 }
 
-/// Builds `program`, one of the examples of the workspace in `workspace`, with these further options
-/// of cargo.
+/// Builds `program`, one of the examples of the workspace in `workspace`, with these further
+/// options of cargo.
 pub(super) fn build(workspace: &Path, program: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
     build_target(
         workspace,
@@ -71,8 +71,9 @@ pub(super) fn build(workspace: &Path, program: &str, options: &[&str]) -> anyhow
     )
 }
 
-/// Like [`build`], for a debug build that can share no library with the tests. It compiles only the features that the
-/// packages in `options` need, and optimises nothing, which saves a third of the time.
+/// Like [`build`], for a debug build that can share no library with the tests. It compiles only the
+/// features that the packages in `options` need, and optimises nothing, which saves a third of the
+/// time.
 pub(super) fn build_apart(
     workspace: &Path,
     program: &str,

@@ -26,10 +26,11 @@ const STATIC: [&str; 8] = [
     "--quiet",
 ];
 
-/// What `docker inspect` shows of a container.
+/// The template with which `docker inspect` prints the IP address of a container.
 const ADDRESS: &str = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
 
-/// A running cluster. Dropping it saves the log of its containers, and removes them with their networks and disks.
+/// A running cluster. Dropping it saves the log of its containers, and removes them with their
+/// networks and disks.
 #[derive(Debug)]
 pub struct Containers {
     root: PathBuf,
@@ -39,7 +40,8 @@ pub struct Containers {
 }
 
 impl Containers {
-    /// Builds the image, and starts three nodes. `directory` is for the files of the image, and for the log.
+    /// Builds the image, and starts three nodes. `directory` is for the files of the image, and for
+    /// the log.
     pub fn start(directory: &Path) -> anyhow::Result<Self> {
         let root = workspace::root()?;
         let image = directory.join("image");
@@ -154,7 +156,7 @@ pub(super) fn run(command: &mut Command) -> anyhow::Result<String> {
     } = ended.with_context(|| format!("cannot start {program}"))?;
     let stdout = String::from_utf8_lossy(&stdout);
     let stderr = String::from_utf8_lossy(&stderr);
-    // Without the environment, which contains the token.
+    // The message leaves out the environment, which contains the token.
     let args: Vec<_> = command
         .get_args()
         .map(|arg| arg.to_string_lossy())
@@ -167,7 +169,7 @@ pub(super) fn run(command: &mut Command) -> anyhow::Result<String> {
     Ok(stdout.into_owned())
 }
 
-/// Connects to containers by the names that they have among themselves.
+/// Connects to containers by the host names under which they know each other.
 #[derive(Debug)]
 struct Names(String);
 

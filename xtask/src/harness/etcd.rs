@@ -1,4 +1,5 @@
-//! [`Etcd`]: the local etcd of a cluster, with the faults that scenarios inject and the counters that benches read.
+//! [`Etcd`]: the local etcd of a cluster, with the faults that scenarios inject and the counters
+//! that benches read.
 //!
 //! `tests/etcd_server.rs` runs its processes. Every call but [`Etcd::counters`] blocks.
 
@@ -21,7 +22,8 @@ const FLAGS: [&str; 3] = [
     "--heartbeat-interval=30",
     "--auto-compaction-retention=1h",
 ];
-/// The quota of [`Etcd::start_small`], and the size of each value with which [`Etcd::fill`] exceeds it.
+/// The quota of [`Etcd::start_small`], and the size of each value with which [`Etcd::fill`] exceeds
+/// it.
 const SMALL_QUOTA_BYTES: usize = 8 << 20;
 const FILLER_BYTES: usize = 512 << 10;
 const FILLER_KEY: &str = "/filler";
@@ -96,7 +98,8 @@ impl Etcd {
     pub(super) fn copy_logs(&self, directory: &Path) {
         for member in 0..self.0.size() {
             let copy = directory.join(format!("etcd-{member}.txt"));
-            // The failure for which they are kept matters more than this one.
+            // An error here is ignored, because the failure for which the logs are kept matters
+            // more.
             let _ = std::fs::copy(self.0.log(member), copy);
         }
     }
@@ -169,7 +172,8 @@ impl Etcd {
         Ok(self.0.restore(backup)?)
     }
 
-    /// Continues as one member with etcd's default cluster id, which a restore on other ports can have too.
+    /// Continues as a single member with etcd's default cluster id. An etcd that is restored on
+    /// other ports can have the same id.
     pub fn use_default_id(&mut self) -> anyhow::Result<()> {
         Ok(self.0.restore_with_default_id(&self.back_up()?)?)
     }

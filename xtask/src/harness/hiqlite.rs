@@ -11,7 +11,7 @@ use super::build::build;
 use super::ports::Ports;
 use crate::workspace::root;
 
-/// For the start of the nodes.
+/// The extra time that the timeout allows for starting the nodes.
 const MARGIN: Duration = Duration::from_secs(60);
 
 pub fn build_hiqlite(program: &str) -> anyhow::Result<PathBuf> {
@@ -24,7 +24,8 @@ pub fn build_hiqlite(program: &str) -> anyhow::Result<PathBuf> {
     )
 }
 
-/// Returns the inserts and the reads per second, of 1 and of 64 callers. Each load `lasts` so long.
+/// Returns the inserts and the reads per second, for 1 and for 64 callers. Each load runs for the
+/// duration `lasts`.
 pub async fn hiqlite_rates(program: &Path, lasts: Duration) -> anyhow::Result<[[f64; 2]; 2]> {
     let directory = tempfile::tempdir()?;
     let mut ports = Ports::default();

@@ -1,9 +1,10 @@
 //! [`Cluster`]: `kv` processes on this machine, which can be started, killed, paused, restarted and
 //! observed. They can also run another application that reads the environment variables of `kv`.
 //!
-//! [`Cluster`] owns every process that it starts and kills all of them when it is dropped. So an error, a panic or
-//! Ctrl-C leaves no process behind. If `setpriv` is installed, the kernel kills them even when xtask is killed.
-//! `convergence` checks the views of the nodes, and `kv` reads and writes records.
+//! [`Cluster`] owns every process that it starts and kills all of them when it is dropped. So an
+//! error, a panic or Ctrl-C leaves no process behind. If `setpriv` is installed, the kernel kills
+//! them even when xtask is killed. `convergence` checks the views of the nodes, and `kv` reads and
+//! writes records.
 
 mod browser;
 mod build;
@@ -74,7 +75,8 @@ use crate::skipped::Skipped;
 
 /// Interval between two checks of a condition.
 const POLL_EVERY: Duration = Duration::from_millis(20);
-/// Interval after [`POLL_CLOSELY`], because checks also cost the cluster time.
+/// The interval between two checks once [`POLL_CLOSELY`] has passed. It is longer, because checks
+/// also cost the cluster time.
 const POLL_LATER_EVERY: Duration = Duration::from_millis(100);
 /// Time for which a condition is checked at the short interval.
 const POLL_CLOSELY: Duration = Duration::from_secs(2);
@@ -123,8 +125,8 @@ impl Member {
         self.process.as_ref().map(Process::pid)
     }
 
-    /// Returns every partition for which the hook of this node was called. `kv` needs a log with
-    /// [`HOOK_LOG_FILTER`].
+    /// Returns every partition for which the hook of this node was called. `kv` must have been
+    /// started with the log filter [`HOOK_LOG_FILTER`].
     pub fn partitions_with_hooks(&self) -> anyhow::Result<BTreeSet<usize>> {
         let log = self.read_log()?;
         let partitions = log.lines().filter_map(|line| {
@@ -134,7 +136,7 @@ impl Member {
         Ok(partitions.collect())
     }
 
-    /// Returns the output of all its processes.
+    /// Returns the output of all processes that have run as this member.
     pub fn read_log(&self) -> anyhow::Result<String> {
         let log = std::fs::read_to_string(&self.log);
         log.with_context(|| format!("cannot read {}", self.log.display()))
@@ -183,7 +185,8 @@ enum Directory {
 }
 
 impl Cluster {
-    /// Prepares a cluster of processes of `binary` in a new temporary directory, and starts its etcd if it needs one.
+    /// Prepares a cluster of processes of `binary` in a new temporary directory, and starts its
+    /// etcd if it needs one.
     pub fn new(binary: &Path, node_args: NodeArgs) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("clusterkit-")
@@ -337,7 +340,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts the process of `id` with these seeds. Without seeds it bootstraps a cluster. On etcd it gets none.
+    /// Starts the process of `id` with these seeds. Without seeds it bootstraps a cluster. On etcd,
+    /// the seeds are not passed to it.
     pub fn start(&mut self, id: &str, seeds: &[String]) -> anyhow::Result<()> {
         let binary = self.binary.clone();
         let args = self.args.clone();
@@ -369,7 +373,7 @@ impl Cluster {
         }
         if let Some(urls) = etcd {
             env.push(("CLUSTERKIT_ETCD", urls));
-            // The samples of the releases have the default name.
+            // The sample data directories of the releases use the default cluster name.
             env.push((
                 "CLUSTERKIT_CLUSTER_NAME",
                 String::from("clusterkit-cluster"),
@@ -500,7 +504,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives every member the ports of another one for its next start.
+    /// Gives every member the ports of another member for its next start.
     pub fn swap_addresses(&mut self) -> anyhow::Result<()> {
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for id in &ids {
@@ -600,8 +604,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Polls `condition` until it returns `Ok`, for at most `timeout`. Returns the time taken, or the error of the last
-    /// poll.
+    /// Polls `condition` until it returns `Ok`, for at most `timeout`. Returns the time taken, or
+    /// the error of the last poll.
     pub async fn wait_until<F>(
         &mut self,
         what: &str,

@@ -1,7 +1,8 @@
-//! [`Movement`]: the replicas that a cluster copied between two moments, and the number that its plans needed.
+//! [`Movement`]: the replicas that a cluster copied between two moments, and the number that its
+//! plans needed.
 //!
-//! It compares the responses of all running nodes, which must be equal. `convergence` checks whether the number was the
-//! minimum.
+//! It compares the responses of all running nodes, which must be equal. `convergence` checks
+//! whether the number of copied replicas was the minimum.
 
 use anyhow::{Context, ensure};
 use clusterkit_core::event::{ChangeStage, EventKind, PartitionChanged};
@@ -60,7 +61,8 @@ impl Cluster {
         })
     }
 
-    /// Returns the transfers and plans since `mark`. All running nodes must agree, on the plans as far as they remember.
+    /// Returns the transfers and plans since `mark`. All running nodes must agree on the transfers,
+    /// and on the plans that they still remember.
     pub async fn moved_since(&self, mark: &Mark) -> anyhow::Result<Movement> {
         let mut seen = Vec::new();
         for id in self.up() {
@@ -81,8 +83,8 @@ impl Cluster {
         Ok(whole.clone())
     }
 
-    /// Checks that no running node has an event since `mark` that a node left or was marked down,
-    /// except `absent`.
+    /// Checks that no running node has an event since `mark` which says that a node other than
+    /// `absent` left or was marked down.
     pub async fn no_node_left_since(
         &self,
         mark: &Mark,
@@ -111,7 +113,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the number of new replicas whose transfer has begun since `mark`, by the events of the node `id`.
+    /// Returns the number of new replicas whose transfer has begun since `mark`, by the events of
+    /// the node `id`.
     pub async fn copied_since(&self, id: &str, mark: &Mark) -> anyhow::Result<usize> {
         let copied = |event: &Event| new_copies(event, &mark.view);
         self.count_events_since(id, mark, copied).await
@@ -144,7 +147,8 @@ impl Cluster {
     /// Returns the log index after which `id` has every plan since `mark`, and those plans.
     async fn plans_since(&self, id: &str, mark: &Mark) -> anyhow::Result<(u64, Vec<PlanDocument>)> {
         let mut known: PlansDocument = self.read(id, "/v1/plans").await?;
-        // On etcd, a node restarts from a checkpoint, which has no plans. A plan that no node remembers justifies no transfer.
+        // On etcd, a node restarts from a checkpoint, which has no plans. A plan that no node
+        // remembers justifies no transfer.
         ensure!(
             known.after.0 <= mark.plan || self.etcd.is_some(),
             "{id} has dropped the plans up to log index {}, but those after {} are needed",
@@ -176,8 +180,8 @@ fn events_after(cursor: u64) -> String {
     format!("/v1/events?limit={PAGE}&after={cursor}")
 }
 
-/// Returns the number of nodes that `event` tells to copy a partition which they did not have in `before`. A replica
-/// that only catches up after it was unreachable does not count.
+/// Returns the number of nodes that `event` tells to copy a partition which they did not have in
+/// `before`. A replica that only catches up after it was unreachable does not count.
 fn new_copies(event: &Event, before: &View) -> usize {
     let is_new = |change: &&PartitionChanged<String>| {
         let row = before.partitions.get(change.partition.index());

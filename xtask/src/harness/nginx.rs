@@ -1,4 +1,5 @@
-//! [`Nginx`]: a local nginx with one server. `bench` uses it as an application, and as the proxy to compare the agent with.
+//! [`Nginx`]: a local nginx with one server. `bench` uses it as an application, and as the proxy to
+//! compare the agent with.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::os::{self, Signal};
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The configuration of a single process, and that process if [`Self::start`] has started it.
+/// The configuration of a single nginx process, and the process itself if [`Self::start`] has
+/// started it.
 pub struct Nginx {
     pub address: String,
     process: Option<Process>,
@@ -92,7 +94,7 @@ impl Nginx {
         Ok(self)
     }
 
-    /// Returns the id of the process, whoever has started it.
+    /// Returns the id of the process, no matter who has started it.
     pub fn pid(&self) -> anyhow::Result<u32> {
         let text = std::fs::read_to_string(self.directory.path().join("pid"))?;
         Ok(text.trim().parse()?)

@@ -33,7 +33,8 @@ pub enum Profile {
 pub enum ControlPlane {
     /// Embedded Raft.
     Raft,
-    /// A local etcd of three members, which starts and ends with the cluster. Needs `etcd` and `etcdctl` on PATH.
+    /// A local etcd of three members, which starts and ends with the cluster. Needs `etcd` and
+    /// `etcdctl` on PATH.
     Etcd,
 }
 
@@ -80,7 +81,8 @@ impl Default for NodeArgs {
 }
 
 impl NodeArgs {
-    /// Checks that the programs for these options are installed, so that no build is in vain.
+    /// Checks that the programs which these options need are installed, so that a missing one is
+    /// reported before the build.
     pub fn check_tools(self) -> anyhow::Result<()> {
         match self.control_plane {
             ControlPlane::Raft => Ok(()),
@@ -91,7 +93,7 @@ impl NodeArgs {
     /// Returns the command-line arguments of a node.
     pub(super) fn args(self) -> [&'static str; 4] {
         let store = match self.store {
-            // The name that every release knows.
+            // `redb` is the name of this store that every release knows.
             Store::Disk => "redb",
             store => store.name(),
         };
@@ -131,8 +133,8 @@ impl Store {
 }
 
 impl Profile {
-    /// Returns the time from the last heartbeat of a node until it is marked down: lease, margin and window of the
-    /// library's profile with this name.
+    /// Returns the time from the last heartbeat of a node until it is marked down: the sum of the
+    /// lease, the drift margin and the detector's window in the library's profile with this name.
     pub const fn removal(self) -> Duration {
         Duration::from_millis(match self {
             Self::Lan => 1_350,

@@ -52,8 +52,8 @@ pub struct NodeRow {
     pub zone: String,
     /// The feature level that it announced.
     pub feature_level: u32,
-    /// How often the last plan halved its share of primaries because of its outages. Only set in the
-    /// views of [`Cluster::views`].
+    /// How many times the last plan halved the node's share of primaries because of the node's
+    /// outages. Only set in the views of [`Cluster::views`].
     pub primary_halvings: u8,
 }
 
@@ -73,7 +73,7 @@ pub struct PartitionRow {
 }
 
 impl PartitionRow {
-    /// Returns the holders, the primary first.
+    /// Returns the nodes that hold the partition, the primary first.
     pub fn holders(&self) -> impl Iterator<Item = &String> {
         self.primary.iter().chain(&self.replicas)
     }
@@ -192,8 +192,8 @@ impl Cluster {
         })
     }
 
-    /// Returns the epoch of `id`, or an error with the pending work unless the cluster has settled. Returns `None`
-    /// for 0.1.0, which cannot tell.
+    /// Returns the epoch of `id` if the cluster has settled, and otherwise an error with the
+    /// pending work. Returns `None` for the release 0.1.0, which lacks the endpoint.
     pub async fn settled_epoch(&self, id: &str) -> anyhow::Result<Option<u64>> {
         let (status, document) = self.get_json(id, "/v1/settled").await?;
         let epoch = document["epoch"].as_u64().filter(|_| status == 200);
@@ -314,8 +314,8 @@ impl Cluster {
         newest.context("no running node shows a topology")
     }
 
-    /// Reads the custom data of `key` through the node `id`, with all writes that were committed
-    /// before. `None` means that it does not exist.
+    /// Reads the custom data of `key` through the node `id`. The read sees all writes that were
+    /// committed before. `None` means that the key does not exist.
     pub async fn data_through(&self, id: &str, key: &str) -> anyhow::Result<Option<Vec<u8>>> {
         let path = format!("/v1/data/{}?consistent=true", escape(key));
         let request = HttpRequest::get(path).timeout(REQUEST_TIMEOUT);
@@ -341,7 +341,8 @@ impl Cluster {
         document["value"].as_str().map(decode).transpose()
     }
 
-    /// Returns where `id` serves records. In a secured cluster, it is the port of the cluster.
+    /// Returns the address at which `id` serves records. In a secured cluster, that is the node's
+    /// cluster port.
     fn service(&self, id: &str) -> anyhow::Result<String> {
         let member = self.member(id)?;
         Ok(if self.is_secured {

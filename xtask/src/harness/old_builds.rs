@@ -66,15 +66,16 @@ pub fn check_history(repository: &Path, commit: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the files of `commit` to a directory below `target`, and returns it. Writes only files that
-/// are missing or changed there.
+/// Writes the files of `commit` to a directory below `target`, and returns it. Writes only files
+/// that are missing or changed there.
 pub fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathBuf> {
     check_history(repository, commit)?;
     let home = repository.join("target/upgrade");
     let checkout = home.join(commit);
     std::fs::create_dir_all(&checkout)
         .with_context(|| format!("cannot create {}", checkout.display()))?;
-    // With an index of its own, the checkout is not registered anywhere in the repository.
+    // Because it uses a git index of its own, the checkout is not registered anywhere in the
+    // repository.
     let status = git(repository)
         .env("GIT_INDEX_FILE", home.join(format!("{commit}.index")))
         .arg("--work-tree")

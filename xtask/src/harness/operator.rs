@@ -75,8 +75,9 @@ impl Cluster {
         self.configure(json!({"moves_in_flight": moves})).await
     }
 
-    /// Forces recovery from the loss of the quorum: the one of `survivors` with the most up-to-date Raft log continues
-    /// without the nodes `lost`. Returns this node, and the partitions that lose writes.
+    /// Forces recovery from the loss of the quorum: the node among `survivors` with the most
+    /// up-to-date Raft log continues without the nodes `lost`. Returns that node, and the
+    /// partitions that lose writes.
     pub async fn force_recovery(
         &self,
         lost: &[String],

@@ -10,10 +10,12 @@ use std::ops::Range;
 use anyhow::Context;
 use socket2::{Domain, Socket, Type};
 
-/// `clusterkit dev` uses those from 28000 on, and its tests those below 20000.
+/// The ports that can be reserved. `clusterkit dev` uses the ports from 28000 on, and its tests use
+/// ports below 20000.
 const PORTS: Range<u16> = 20_000..28_000;
 
-/// Ports that no other [`Ports`] of any process gets while this one lives.
+/// A set of reserved ports. No other [`Ports`] in any process gets them until this value is
+/// dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Ports(Vec<Socket>);
 
@@ -37,7 +39,8 @@ fn hold(port: u16) -> io::Result<Socket> {
     };
     let socket = bind(Type::STREAM)?;
     if !cfg!(target_os = "linux") {
-        // Other systems would refuse the servers, so the UDP port with that number stands in.
+        // On other systems, the servers could not bind a TCP port that is held, so the UDP port
+        // with the same number is held instead.
         return bind(Type::DGRAM);
     }
     socket.set_reuse_address(true)?;

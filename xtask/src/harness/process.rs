@@ -1,9 +1,9 @@
 //! [`Process`]: a child process in its own process group, with its output in a log file. Dropping
 //! it kills the process.
 //!
-//! Because of the process group, Ctrl-C in the terminal reaches only xtask, which then kills its processes in order. If
-//! `setpriv --pdeathsig` (util-linux) is installed, the kernel kills the process when xtask dies without running any
-//! code.
+//! Because of the process group, Ctrl-C in the terminal reaches only xtask, which then kills its
+//! processes in order. If `setpriv --pdeathsig` (util-linux) is installed, the kernel kills the
+//! process when xtask dies without running any code.
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
@@ -17,14 +17,14 @@ use anyhow::Context;
 use super::log_lines::{LineSender, tee};
 use crate::os::{self, Signal};
 
-/// Before a command, these words make the kernel kill its process when the parent dies.
+/// A prefix for a command, which makes the kernel kill the command's process when its parent dies.
 pub(super) const DIE_WITH_PARENT: [&str; 4] = ["setpriv", "--pdeathsig", "KILL", "--"];
 
 /// A running process.
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
-    /// Copies the output to the log, if the lines are also sent to a listener.
+    /// The thread that copies the output to the log, if the lines are also sent to a listener.
     listener: Option<JoinHandle<()>>,
 }
 
@@ -61,7 +61,8 @@ impl Process {
             words.extend(DIE_WITH_PARENT.map(OsStr::new));
         }
         if let Some(namespace) = namespace {
-            // `ip` replaces itself by the program, so the process id and the death signal stay.
+            // `ip` replaces itself by the program, so the process id and the parent-death signal
+            // are preserved.
             words.extend(["ip", "netns", "exec", namespace].map(OsStr::new));
         }
         words.push(binary.as_os_str());
@@ -154,7 +155,8 @@ impl Drop for Process {
     }
 }
 
-/// Returns the path of an installed program. `package` is the package of Debian that has it.
+/// Returns the path of an installed program. `package` is the Debian package that the error
+/// suggests if the program is missing.
 pub fn installed(program: &str, package: &str) -> anyhow::Result<PathBuf> {
     let places = std::env::var_os("PATH").unwrap_or_default();
     let mut places = std::env::split_paths(&places).map(|place| place.join(program));

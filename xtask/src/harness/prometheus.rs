@@ -1,4 +1,5 @@
-//! [`Prometheus`]: a real Prometheus server that scrapes a cluster and evaluates the alerts of `deploy/prometheus`.
+//! [`Prometheus`]: a real Prometheus server that scrapes a cluster and evaluates the alerts of
+//! `deploy/prometheus`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,7 +31,8 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Tests the alerts in simulated time, then starts a server that scrapes all members of `cluster` each second.
+    /// Tests the alerts in simulated time, then starts a server that scrapes all members of
+    /// `cluster` each second.
     pub fn start(cluster: &Cluster) -> anyhow::Result<Self> {
         let root = workspace::root()?;
         let tests = Command::new(installed("promtool", "prometheus")?)
@@ -88,7 +90,8 @@ impl Prometheus {
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// Returns the names of the alerts that have fired in the last `span`, as Prometheus has recorded them.
+    /// Returns the names of the alerts that have fired in the last `span`, as Prometheus has
+    /// recorded them.
     pub async fn fired_within(&self, span: Duration) -> anyhow::Result<BTreeSet<String>> {
         let query = format!("ALERTS{{alertstate='firing'}}[{}ms]", span.as_millis() + 1);
         let series = self.query(&query).await?.into_iter();

@@ -14,10 +14,11 @@ use super::{POLL_EVERY, log_tail};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Dropping it ends the process.
+/// A running Python server. Dropping it ends the process.
 pub struct PythonServer {
     pub address: String,
-    /// A free address for the local API of its agent, which it finds in `CLUSTERKIT_AGENT_API`.
+    /// A free address for the local API of the server's agent. The server finds it in
+    /// `CLUSTERKIT_AGENT_API`.
     pub api_address: String,
     process: Process,
     _ports: Ports,

@@ -56,7 +56,7 @@ impl Cluster {
         Ok(token)
     }
 
-    /// Rotates the CA through `id`. Returns until when clients trust the previous one.
+    /// Rotates the CA through `id`. Returns the time until which clients trust the previous CA.
     pub async fn rotate_ca(&self, id: &str, overlap: Duration) -> anyhow::Result<Option<String>> {
         let path = "/v1/authority/rotate";
         let body = json!({ "overlap_s": overlap.as_secs() });
@@ -87,7 +87,8 @@ impl Cluster {
         Ok(copies)
     }
 
-    /// Deletes the CA key on the disk of `id`, which must not run. `program` comes from [`build_key_eraser`].
+    /// Deletes the CA key on the disk of `id`, which must not run. `program` comes from
+    /// [`build_key_eraser`].
     pub fn erase_ca_key(&self, id: &str, program: &Path) -> anyhow::Result<()> {
         let data = &self.stopped_member(id, "its keys cannot be lost")?.data;
         let erased = Command::new(program).arg(data).output();

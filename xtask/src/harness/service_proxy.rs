@@ -1,5 +1,5 @@
-//! [`ServiceProxy`]: a TCP proxy in front of the key-value service of a node. To the other nodes, stopping it looks
-//! like an application that stops its web server before its node.
+//! [`ServiceProxy`]: a TCP proxy in front of the key-value service of a node. To the other nodes,
+//! stopping it looks like an application that stops its web server before its node.
 
 use std::net::Ipv4Addr;
 
@@ -38,7 +38,7 @@ async fn serve(listener: TcpListener, port: u16) {
                         TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await else {
                         return;
                     };
-                    // The two ends handle errors of the connection.
+                    // The client and the server handle errors of the connection themselves.
                     let _ = tokio::io::copy_bidirectional(&mut outside, &mut inside).await;
                 });
             }

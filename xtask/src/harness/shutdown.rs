@@ -22,7 +22,8 @@ impl Cluster {
         self.take_process(id).map(drop)
     }
 
-    /// Kills the node `id` with SIGKILL, but not its parent, which [`Self::run_under`] has set.
+    /// Kills the node `id` with SIGKILL, but not the parent process that [`Self::run_under`] has
+    /// given it.
     pub fn kill_application(&self, id: &str) -> anyhow::Result<()> {
         let process = self.member(id)?.process.as_ref();
         let process = process.with_context(|| format!("{id} is not running"))?;
@@ -34,8 +35,8 @@ impl Cluster {
         self.stop_together(&[id.to_owned()], timeout).await
     }
 
-    /// Sends SIGTERM to the processes of `ids` at the same moment, and waits up to `timeout` for all to exit. Returns
-    /// the time until the last exit. The nodes stay members.
+    /// Sends SIGTERM to the processes of `ids` at the same moment, and waits up to `timeout` for
+    /// all to exit. Returns the time until the last exit. The nodes stay members.
     pub async fn stop_together(
         &mut self,
         ids: &[String],
@@ -49,14 +50,16 @@ impl Cluster {
         self.wait_for_clean_exit(ids, "SIGTERM", timeout).await
     }
 
-    /// Requests through another node that `id` leaves the cluster, and waits up to `timeout` for its process to exit.
+    /// Requests through another node that `id` leaves the cluster, and waits up to `timeout` for
+    /// its process to exit.
     pub async fn leave(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         self.request_leave(id).await?;
         self.wait_for_clean_exit(&[id.to_owned()], "the request to leave", timeout)
             .await
     }
 
-    /// Waits up to `timeout` for the process of `id` to exit with an error, and returns the tail of its log.
+    /// Waits up to `timeout` for the process of `id` to exit with an error, and returns the tail of
+    /// its log.
     pub async fn refused(&mut self, id: &str, timeout: Duration) -> anyhow::Result<String> {
         for (id, status) in self
             .wait_for_exit(&[id.to_owned()], "its start", timeout)
@@ -67,7 +70,8 @@ impl Cluster {
         Ok(log_tail(&self.member(id)?.log, 4))
     }
 
-    /// Waits up to `timeout` for the process of `id`, which was removed, to exit. Returns the time taken.
+    /// Waits up to `timeout` for the process of `id`, which was removed, to exit. Returns the time
+    /// taken.
     pub async fn gone(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         let watch = Stopwatch::start();
         let ended = self

@@ -1,4 +1,5 @@
-//! [`SystemdContainer`]: a container with a real systemd, which runs an application with the unit of `deploy/`.
+//! [`SystemdContainer`]: a container with a real systemd, which runs an application with the unit
+//! of `deploy/`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ use crate::workspace;
 
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running container. Its root is an in-memory overlay of this machine's file system. Dropping it stops it.
+/// A running container. Its root is an in-memory overlay of this machine's file system. Dropping it
+/// stops it.
 #[derive(Debug)]
 pub struct SystemdContainer {
     root: PathBuf,
@@ -24,7 +26,8 @@ pub struct SystemdContainer {
 }
 
 impl SystemdContainer {
-    /// Boots a container in which `program` is the service, with these lines in its environment file.
+    /// Boots a container in which `program` is the service, with these lines in its environment
+    /// file.
     pub fn boot(directory: &Path, program: &Path, variables: &str) -> anyhow::Result<Self> {
         let root = directory.join("root");
         let layers = directory.join("layers");

@@ -10,8 +10,8 @@ fn cluster_of(script: &str) -> (TempDir, Cluster) {
     let source = directory.path().join("source");
     std::fs::write(&source, format!("#!/bin/sh\n{script}\n")).unwrap();
     std::fs::set_permissions(&source, PermissionsExt::from_mode(0o755)).unwrap();
-    // `cp` makes the copy. A file that this process wrote could still be open in the child of
-    // another test, and then it cannot be executed.
+    // The script is copied with `cp`. A file that this process wrote could still be open in the
+    // child process of another test, and then it cannot be executed.
     let program = directory.path().join("program");
     let mut copy = std::process::Command::new("cp");
     assert!(

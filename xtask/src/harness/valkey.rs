@@ -1,4 +1,5 @@
-//! [`Valkey`]: a local Valkey, or Redis, with one primary and two replicas. `bench` compares `kv` and `resp` with it.
+//! [`Valkey`]: a local Valkey, or Redis, with one primary and two replicas. `bench` compares `kv`
+//! and `resp` with it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use super::{POLL_EVERY, log_tail};
 
 const SERVERS: usize = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// With these, a replica calls fsync before it acknowledges a write to `WAIT`.
+/// With these options, a replica calls fsync before it acknowledges a write to `WAIT`.
 const DURABLE: &str = "--appendonly yes --appendfsync always --auto-aof-rewrite-percentage 0";
 
 /// Three running servers. Dropping it ends them, and deletes their data.

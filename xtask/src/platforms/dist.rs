@@ -1,6 +1,7 @@
-//! `cargo xtask dist`: builds what installs ClusterKit without Rust, for one platform, in `target/artifacts`.
+//! `cargo xtask dist`: builds the artifacts that install ClusterKit without Rust, for one platform,
+//! in `target/artifacts`.
 //!
-//! The wheel with the two binaries has no Python code: they are its scripts.
+//! The wheel with the two binaries has no Python code: the binaries are installed as its scripts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -65,7 +66,7 @@ pub(crate) fn run(args: &DistArgs) -> anyhow::Result<PathBuf> {
             let known = PLATFORMS.map(|(triple, ..)| triple).join(", ");
             format!("--target is `{}`, must be one of {known}", target.0)
         })?;
-    // Before the long build, so that a missing Python shows at once.
+    // This comes before the long build, so that a missing Python is reported at once.
     let tools = python_tools(&["wheel>=0.45,<1"])?;
     let binaries = target.build("release", BINARIES)?;
 

@@ -1,4 +1,5 @@
-//! The steps `windows` and `arm64` of `cargo xtask test`: the binaries of these platforms under Wine and qemu.
+//! The steps `windows` and `arm64` of `cargo xtask test`: the binaries of these platforms under
+//! Wine and qemu.
 
 use std::fs;
 use std::io::Write as _;
@@ -29,12 +30,14 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Where Debian's package `libc6-arm64-cross` puts the libraries.
 const ARM64_ROOT: &str = "/usr/aarch64-linux-gnu";
 
-/// Wine 8 lacks `bcryptprimitives.dll`, the source of Rust's random numbers. This forwards to the older function.
+/// Wine 8 lacks `bcryptprimitives.dll`, the source of Rust's random numbers. This C code replaces
+/// it, and forwards to the older function.
 const RANDOM_SHIM: &str = "char SystemFunction036(void *, unsigned);\nint ProcessPrng(void *to, \
                            unsigned long long bytes) { return SystemFunction036(to, bytes); }\n";
 
-/// Checks that `clusterkit dev` runs three nodes of `kv` under Wine, which take writes through WAL compactions, a kill
-/// and a restart. Also runs the tests of `OsDirectory`, which the simulator replaces.
+/// Checks that `clusterkit dev` runs three nodes of `kv` under Wine, which take writes through WAL
+/// compactions, a kill and a restart. Also runs the tests of `OsDirectory`, which the simulator
+/// replaces.
 pub(crate) fn windows() -> anyhow::Result<()> {
     let target = Target::named("x86_64-pc-windows-gnu");
     target.check_workspace()?;
@@ -55,7 +58,7 @@ pub(crate) fn windows() -> anyhow::Result<()> {
         wine.env("WINEPREFIX", scratch.path().join("wine"));
         // The tests are in another folder than the shim.
         wine.env("WINEPATH", cli.with_file_name(""));
-        // Without them, Wine offers to download Mono and Gecko, and writes menu entries.
+        // Without these overrides, Wine offers to download Mono and Gecko, and writes menu entries.
         wine.envs([
             ("WINEDLLOVERRIDES", "mscoree=;mshtml=;winemenubuilder.exe="),
             ("WINEDEBUG", "-all"),
@@ -86,12 +89,13 @@ pub(crate) fn windows() -> anyhow::Result<()> {
         },
     );
     let checked = checked.and_then(|()| run_command(&mut tests));
-    // It ends the server of this prefix only, and fails if that has ended.
+    // This ends only the server of this Wine prefix, and fails if that server has already ended.
     let _ = in_prefix(command("wineserver --kill")).status();
     checked
 }
 
-/// Checks that an arm64 node under qemu joins two nodes of this machine, and opens the data of every release.
+/// Checks that an arm64 node under qemu joins two nodes of this machine, and opens the data of
+/// every release.
 pub(crate) fn arm64() -> anyhow::Result<()> {
     let target = Target::named("aarch64-unknown-linux-gnu");
     target.check_workspace()?;
@@ -119,7 +123,8 @@ pub(crate) fn arm64() -> anyhow::Result<()> {
     run_command(tests.env("RELEASES_KV", emulated))
 }
 
-/// Lets a node of `emulated` join two of `native`, and serve its share of their records.
+/// Lets a node that runs `emulated` join two nodes that run `native`, and serve its share of their
+/// records.
 async fn join(native: &Path, emulated: &Path) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(native, NodeArgs::default())?;
     add(&mut cluster, "node-1").await?;
@@ -165,7 +170,8 @@ async fn write(records: &Records, phase: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Overwrites one record with several times the bytes after which a WAL is compacted.
+/// Overwrites one record until it has written several times the amount of data after which a WAL is
+/// compacted.
 async fn force_compactions(records: &Records) -> anyhow::Result<()> {
     const TOTAL_BYTES: usize = 32 << 20;
     let value = vec![b'x'; 128 << 10];
@@ -187,7 +193,8 @@ async fn read(records: &Records, phases: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until `node` is the primary of some of the first records, or of none.
+/// Waits until `node` is the primary of some of the records of the first phase, or of none of them
+/// if `has_some` is false.
 async fn wait_for_primaries(records: &Records, node: &str, has_some: bool) -> anyhow::Result<()> {
     let watch = Stopwatch::start();
     while keys("before").any(|key| records.locate(&key).1.as_deref() == Some(node)) != has_some {

@@ -14,7 +14,7 @@ const INTRODUCTION: &str = "These binaries contain the standard library of Rust 
                             Apache-2.0, Copyright The Rust Project Contributors) and the \
                             following crates. Their licence files follow the list.\n\n";
 
-/// How the files with licences and notices begin, in lower case.
+/// The prefixes of the names of files with licences and notices, in lower case.
 const PREFIXES: [&str; 5] = ["license", "licence", "copying", "copyright", "notice"];
 
 /// Returns the notices for the binaries of `packages`.
@@ -45,7 +45,7 @@ pub(super) fn collect(target: &Target, packages: &[&str]) -> anyhow::Result<Stri
     for package in metadata["packages"].as_array().context("no packages")? {
         let field = |name: &str| package[name].as_str().unwrap_or_default();
         let name = format!("{} v{}", field("name"), field("version"));
-        // The lines of our own crates end with a path.
+        // This also skips our own crates, whose lines in the tree end with a path.
         if !linked.contains(name.as_str()) {
             continue;
         }

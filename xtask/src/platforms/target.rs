@@ -1,6 +1,8 @@
-//! [`Target`]: runs cargo for this or another platform, with the linker and the standard library that it needs.
+//! [`Target`]: runs cargo for this or another platform, with the linker and the standard library
+//! that it needs.
 //!
-//! Zig links for Linux, because it can choose the version of glibc, and for macOS elsewhere than on a Mac. It comes from PyPI.
+//! Zig is the linker for Linux, because it can choose the version of glibc, and for macOS when the
+//! build does not run on a Mac. Zig is installed from PyPI.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -16,15 +18,17 @@ use crate::clippy_build::deny_warnings;
 /// The oldest glibc on which the binaries for Linux run: that of RHEL 8 and Debian 10.
 pub(super) const GLIBC_MINOR: u32 = 28;
 
-/// Below the root. Sharing `target` would make cargo rebuild the macros at each change of the platform.
+/// The target directory for these builds, relative to the workspace root. Sharing `target` would
+/// make cargo rebuild the macros at each change of the platform.
 const TARGET_DIRECTORY: &str = "target/platforms";
 
-/// The folder `library` of Rust's sources, from which a standard library that is not installed is built.
+/// The variable that names the folder `library` of Rust's sources. A standard library that is not
+/// installed is built from that folder.
 const RUST_SOURCES: &str = "RUST_SRC_PATH";
 
 const ZIG_PACKAGES: [&str; 2] = ["ziglang>=0.15,<0.16", "cargo-zigbuild>=0.20,<1"];
 
-/// A platform, by its name in Rust.
+/// A platform, identified by its Rust target triple.
 pub(crate) struct Target(pub(super) String);
 
 impl Target {
@@ -48,7 +52,8 @@ impl Target {
     pub(crate) fn check_workspace(&self) -> anyhow::Result<()> {
         let mut clippy = self.cargo("clippy")?;
         if self.0.ends_with("-darwin") && !cfg!(target_os = "macos") {
-            // This replaces the build script of mimalloc, whose C code needs headers that only Apple's SDK has.
+            // This replaces the build script of mimalloc, whose C code needs headers that only
+            // Apple's SDK has.
             clippy.arg(format!(
                 "--config=target.{}.mimalloc.rustc-link-lib=[]",
                 self.0
@@ -120,7 +125,8 @@ impl Target {
             triple += &format!(".2.{GLIBC_MINOR}");
         }
         if let Some(sources) = sources {
-            // Cargo has no stable way to do this, and otherwise looks for the sources only within its toolchain.
+            // Cargo has no stable way to build the standard library, and without the last variable
+            // it looks for the sources only within its toolchain.
             cargo.arg("-Zbuild-std").env("RUSTC_BOOTSTRAP", "1");
             cargo.env("__CARGO_TESTS_ONLY_SRC_ROOT", sources);
         }
@@ -161,7 +167,8 @@ pub(super) fn python_tools(packages: &[&str]) -> anyhow::Result<PathBuf> {
     Ok(tools)
 }
 
-/// Creates one in `directory` unless it exists, and returns the directory of its commands.
+/// Creates a Python virtual environment in `directory` unless it exists, and returns the directory
+/// of its commands.
 pub(super) fn virtual_environment(directory: &Path) -> anyhow::Result<PathBuf> {
     let (python, commands) = if cfg!(windows) {
         ("python", "Scripts")

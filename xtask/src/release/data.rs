@@ -1,7 +1,8 @@
-//! Records the data directories of a release: runs `kv`, fills it, kills it, and archives what it leaves behind.
+//! Records the data directories of a release: runs `kv`, fills it, kills it, and archives what it
+//! leaves behind.
 //!
-//! Each archive has a manifest of all that a later build must return. `clusterkit-examples/tests/it/releases.rs` checks
-//! it.
+//! Each archive has a manifest of all the data that a later build must return.
+//! `clusterkit-examples/tests/it/releases.rs` checks it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -46,7 +47,8 @@ pub(crate) fn record(root: &Path, commit: &str) -> anyhow::Result<()> {
     );
     Etcd::check_installed()?;
     let kv = ProgramArgs::of(false, None).prepare()?;
-    // On the same file system, so that the release appears whole or not at all.
+    // The staging directory is on the same file system, so that the release appears whole or not at
+    // all.
     let staging = tempfile::tempdir_in(root.join("clusterkit-examples/tests"))?;
     for (name, store, control_plane, secured) in SAMPLES {
         headline(name);
@@ -79,7 +81,7 @@ async fn record_sample(
 ) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(kv, node_args)?;
     if let Ok(etcd) = cluster.etcd_mut() {
-        // The nodes store the id, and the test must start an etcd that has it.
+        // The nodes store etcd's cluster id, and the test must start an etcd with the same id.
         etcd.use_default_id()?;
     }
     let join = secured.then(|| Token::generate(Grant::Join)).transpose()?;
@@ -109,7 +111,7 @@ async fn record_sample(
         backups.backup(sample.join("backup")).await?;
     }
 
-    // Paused first, so that no node sees another one die.
+    // All nodes are paused first, so that no node sees another one die.
     NODES.iter().try_for_each(|(id, _)| cluster.pause(id))?;
     for (id, _) in NODES {
         cluster.kill(id)?;
@@ -233,7 +235,7 @@ async fn write_custom_data(api: &Api, manifest: &mut Value) -> anyhow::Result<()
     Ok(())
 }
 
-/// Adds what the cluster says about itself.
+/// Adds the topology, the configuration and the pauses that the cluster reports to `manifest`.
 async fn describe(api: &Api, manifest: &mut Value) -> anyhow::Result<()> {
     let get = async |path: &str| api.send(Method::Get, path, "").await;
     let topology = get("/v1/topology").await?;

@@ -1,6 +1,7 @@
-//! `cargo xtask release`: freezes the checked-out commit as a release, which every later build is tested against.
+//! `cargo xtask release`: freezes the checked-out commit as a release, which every later build is
+//! tested against.
 //!
-//! `data` records its data directories. `compat` takes its manual from git.
+//! `data` records the release's data directories. `compat` takes the release's manual from git.
 
 mod data;
 

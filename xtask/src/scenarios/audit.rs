@@ -1,6 +1,8 @@
-//! Checks every acknowledged record at the end of a scenario, through the client and on every replica.
+//! Checks every acknowledged record at the end of a scenario, through the client and on every
+//! replica.
 //!
-//! Before that, `convergence` has checked that all nodes agree and that every partition is fully replicated.
+//! Before that, `convergence` has checked that all nodes agree and that every partition is fully
+//! replicated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

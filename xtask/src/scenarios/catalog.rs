@@ -1,10 +1,10 @@
 //! Runs the scenarios: each forms a cluster, injects its fault and checks that the cluster
 //! recovers.
 //!
-//! Scenarios with `kv` end with [`Test::settle`]. It checks that there is one cluster, that every node
-//! shows the same complete and balanced partition map, that writes are accepted, and that every
-//! acknowledged record is readable through every node and on every replica. The modules below have the
-//! scenarios, grouped by theme.
+//! Scenarios with `kv` end with [`Test::settle`]. It checks that there is one cluster, that every
+//! node shows the same complete and balanced partition map, that writes are accepted, and that
+//! every acknowledged record is readable through every node and on every replica. The modules below
+//! have the scenarios, grouped by theme.
 
 mod alerts;
 mod balancing;
@@ -67,7 +67,7 @@ pub(super) struct Test {
     rng: fastrand::Rng,
     records: Option<Arc<Records>>,
     writer: Writer,
-    /// The moment since which the cluster may copy only the minimum.
+    /// The moment since which the cluster may copy only the minimum number of replicas.
     mark: Option<Mark>,
     registers: Option<Registers>,
     node_args: NodeArgs,
@@ -79,7 +79,7 @@ pub(super) struct Test {
 }
 
 impl Test {
-    /// Prepares a run. With 0 `nodes` the cluster has the usual number of the scenario.
+    /// Prepares a run. If `nodes` is 0, the cluster has the scenario's usual number of nodes.
     pub(super) fn new(
         binary: &Path,
         mut node_args: NodeArgs,
@@ -252,7 +252,8 @@ impl Test {
         self.healed("the cluster to form").await
     }
 
-    /// Forms the cluster under both workloads: the registers show overlapping tokens, the records a lost write.
+    /// Forms the cluster and starts both workloads. The registers detect overlapping ownership
+    /// tokens, and the records detect a lost write.
     async fn form_with_both_workloads(&mut self) -> anyhow::Result<()> {
         self.form_registers().await?;
         self.write().await
@@ -270,7 +271,8 @@ impl Test {
         Ok(())
     }
 
-    /// Checks that the cluster copied only the minimum number of replicas since [`Self::mark`], as all nodes report it.
+    /// Checks that the cluster copied only the minimum number of replicas since [`Self::mark`], as
+    /// all nodes report it.
     async fn moved_the_minimum(&mut self) -> anyhow::Result<()> {
         let Some(mark) = self.mark.take() else {
             return Ok(());
@@ -383,8 +385,8 @@ impl Test {
         ids
     }
 
-    /// Starts every node with its current seeds, in random order: all within a moment, or with
-    /// pauses that can be longer than the time for which nodes wait for each other.
+    /// Starts every node with its current seeds, in random order. The nodes start either almost at
+    /// once, or with pauses that can be longer than the time for which nodes wait for each other.
     async fn start_in_any_order(&mut self) -> anyhow::Result<()> {
         let order = self.shuffled_ids();
         let longest = if self.rng.bool() { 300 } else { 4_000 };

@@ -1,8 +1,8 @@
 //! `cargo xtask cluster-test`: injects faults into clusters of real processes while clients write,
 //! and checks the result.
 //!
-//! `catalog` has the scenarios, `writer` and `register` write in the background, and `audit` checks the records at the
-//! end. The simulator runs deterministic clusters in one process instead.
+//! `catalog` has the scenarios, `writer` and `register` write in the background, and `audit` checks
+//! the records at the end. The simulator runs deterministic clusters in one process instead.
 
 mod audit;
 mod catalog;

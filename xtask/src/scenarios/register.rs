@@ -1,13 +1,14 @@
 //! A register workload. Each key has one writer that writes it again and again. The history records
 //! every accepted write with the ownership token under which it was acknowledged.
 //!
-//! The checks use the order in which clients saw the accepted writes. A node that acknowledges a write held its token
-//! at some moment between the request and the response. So a token was held at least from the first response under it
-//! until the last request. These intervals must not overlap within a partition, and must follow the order of the
-//! epochs. The expiry time of a token proves nothing more, because a node releases its token early when the partition
-//! moves.
+//! The checks use the order in which clients saw the accepted writes. A node that acknowledges a
+//! write held its token at some moment between the request and the response. So a token was held at
+//! least from the first response under it until the last request. These intervals must not overlap
+//! within a partition, and must follow the order of the epochs. The expiry time of a token proves
+//! nothing more, because a node releases its token early when the partition moves.
 
-// The simulator's files: depending on that crate would make xtask compile the whole node before it starts.
+// These files of the simulator are included by path, because depending on that crate would make
+// xtask compile the whole node before it starts.
 #[allow(unreachable_pub, reason = "shared with clusterkit-sim")]
 #[path = "../../../clusterkit-sim/src/check/owners.rs"]
 mod owners;
@@ -44,7 +45,7 @@ pub(super) struct Accepted {
     pub(super) key: String,
     /// The written value: the number of the write to this register.
     pub(super) value: u64,
-    /// The node that accepted it, with partition, epoch and number.
+    /// The node that accepted the write, with the partition, the epoch and the sequence number.
     pub(super) by: Acceptance,
     /// Time of the request.
     pub(super) sent: Duration,
@@ -55,7 +56,7 @@ pub(super) struct Accepted {
 /// All writes of a run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
-    /// In the order of the responses.
+    /// The acknowledged writes, in the order of the responses.
     pub(super) accepted: Vec<Accepted>,
     /// Writes with an unknown outcome: the register and the value.
     pub(super) unknown: Vec<(String, u64)>,
@@ -144,7 +145,7 @@ impl Registers {
         Ok(lock(&self.history).clone())
     }
 
-    /// Returns the number of writes and the slowest one.
+    /// Returns the number of writes and the latency of the slowest one.
     pub(super) fn summary(&self) -> String {
         let history = lock(&self.history);
         let took = |accepted: &Accepted| accepted.acked.saturating_sub(accepted.sent);
@@ -225,7 +226,8 @@ fn one_primary_an_epoch(
     Ok(())
 }
 
-/// Checks the tokens of one partition with the simulator's checker: each expired before a later one was held.
+/// Checks the tokens of one partition with the simulator's checker: each expired before a later one
+/// was held.
 fn tokens_never_overlap(partition: u64, accepted: &[&Accepted]) -> anyhow::Result<()> {
     let mut by_token: BTreeMap<u64, Vec<&Accepted>> = BTreeMap::new();
     for &write in accepted {
@@ -262,12 +264,14 @@ fn claims(partition: PartitionId, by_token: &BTreeMap<u64, Vec<&Accepted>>) -> V
             .map(|write| write.sent)
             .max()
             .unwrap_or_default();
-        // If all writes were concurrent, they prove only one instant between the last request and the first response.
-        // The checker ignores empty claims, so the token gets a nanosecond, as early as the previous token allows.
+        // If all writes were concurrent, they prove only one instant between the last request and
+        // the first response. The checker ignores empty claims, so the token gets a nanosecond, as
+        // early as the previous token allows.
         let from = until.max(last_request).min(first_response);
         until = last_request.max(from + Duration::from_nanos(1));
         PrimaryClaim {
-            // The checker lets the claims of one node overlap. Here no two tokens may, so each has a holder of its own.
+            // The checker lets the claims of one node overlap. Here no two tokens may overlap, so
+            // each token gets a holder of its own.
             node: RaftId(token),
             partition,
             epoch: Epoch(token),
@@ -364,7 +368,7 @@ mod tests {
         let late = accepted(3, 5, 10, "a", (40, 50));
         let wrong = outcome(vec![first.clone(), after.clone(), late]);
         assert!(wrong.starts_with("two tokens of partition 7"), "{wrong}");
-        // Sent before the new primary had answered, so either order is correct.
+        // This write was sent before the new primary had responded, so either order is correct.
         let concurrent = accepted(3, 5, 10, "a", (25, 50));
         assert_eq!(outcome(vec![first.clone(), after, concurrent]), "right");
         let twice = accepted(2, 5, 9, "a", (20, 30));
@@ -404,11 +408,11 @@ mod tests {
             wrong.starts_with("two tokens of partition 7 overlapped"),
             "{wrong}"
         );
-        // Also with another token between the two.
+        // The overlap is also found with another token between the two.
         let between = accepted(1, 7, 1, "c", (50, 60));
         let forged = vec![old(1, (0, 10)), between, new(1, (61, 70))];
         assert!(outcome(forged).starts_with("two tokens of partition 7"));
-        // Also if the versions alone are in order.
+        // The overlap is also found if the versions alone are in order.
         let ahead = under(8, accepted(1, 5, 1, "a", (0, 10)));
         let forged = vec![ahead, accepted(2, 6, 1, "b", (20, 30))];
         assert!(outcome(forged).starts_with("two tokens of partition 7"));
@@ -420,7 +424,8 @@ mod tests {
         for seed in 0..5_000 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let draw = |_| {
-                // Requests are at even times and responses at odd ones, so that no request ties with a response.
+                // Requests are at even times and responses at odd ones, so that no request ties
+                // with a response.
                 let token = rng.u64(1..=4);
                 let sent = 2 * rng.u64(..12);
                 accepted(1, token, 1, "a", (sent, sent + 1 + 2 * rng.u64(..12)))

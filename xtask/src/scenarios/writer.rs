@@ -1,4 +1,4 @@
-//! Writes records in the background and stores which of them were acknowledged.
+//! Writes records in the background and remembers which of them were acknowledged.
 //!
 //! Every key has its own value. Keys are written again only while there are no faults. A record
 //! whose write has an unknown outcome may exist at the end. An acknowledged record must exist.
@@ -17,8 +17,8 @@ const WORKERS: u64 = 4;
 /// Timeout for a write, after which its outcome counts as unknown. This is the default of the
 /// client.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two writes of a worker: short enough to keep every partition busy, and long enough to leave the
-/// machine to the cluster.
+/// Pause between two writes of a worker: short enough to keep every partition busy, and long enough
+/// to leave the machine to the cluster.
 const PACE: Duration = Duration::from_millis(8);
 
 /// The results of all writes so far.
@@ -115,7 +115,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the number of writes and the slowest one.
+    /// Returns the number of writes and the latency of the slowest one.
     pub(super) fn summary(&self) -> String {
         let ledger = lock(&self.ledger);
         format!(

@@ -1,8 +1,9 @@
-//! Refuses circles: more than two files of a crate that all use each other, directly or through
-//! other files. Such files can only be understood, tested and moved together.
+//! Rejects dependency cycles ("circles"): more than two files of a crate that all use each other,
+//! directly or through other files. Such files can only be understood, tested and moved together.
 //!
-//! `uses` finds the uses. To break a circle, move the item that the last step of the chain names
-//! to a file below both, or pass what a function needs instead of the whole.
+//! The module `uses` finds which file uses which. To break a circle, move the item that the last
+//! step of the reported chain names to a file below both, or pass a function only what it needs
+//! instead of the whole value.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -58,7 +59,7 @@ fn circle<'a>(uses: &'a Uses, file: &'a str) -> BTreeSet<&'a str> {
         .collect()
 }
 
-/// Returns the shortest way from `from` to `to`, with both.
+/// Returns the shortest path from `from` to `to`, including both ends.
 fn path<'a>(uses: &'a Uses, from: &'a str, to: &str) -> Option<Vec<&'a str>> {
     let mut before = BTreeMap::from([(from, from)]);
     let mut open = VecDeque::from([from]);

@@ -1,5 +1,6 @@
-//! Checks that `workspace-features` gives its dependencies the features that they have in the tests of the
-//! workspace. With others, cargo compiles them, and every crate above them, a second time.
+//! Checks that `workspace-features` gives its dependencies the features that they have in the tests
+//! of the workspace. With different features, cargo compiles these dependencies, and every crate
+//! above them, a second time.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The modules of core, Raft, the node and the replica are layers: none imports from a higher one. `uses` finds the imports.
+//! Checks that the modules of core, Raft, the node and the replica are layers: no module imports
+//! from a higher one. `uses` finds the imports.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ const LAYERS: [(&str, &str); 4] = [
     ),
 ];
 
-/// `sources` has the content of each Rust file.
+/// Checks the imports of all layered crates. `sources` has the content of each Rust file.
 pub(super) fn check(sources: &BTreeMap<String, String>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let roots = LAYERS.iter().map(|(src, _)| format!("{src}lib.rs"));

@@ -10,7 +10,8 @@ use super::finding::Finding;
 /// Our crates share internal items, so Cargo must not combine two versions of them.
 const EXACT_VERSION: &str = concat!("=", env!("CARGO_PKG_VERSION"));
 
-/// Our crates, each with those of our crates that it may depend on, also for tests. The names lack `clusterkit-`.
+/// Our crates, each with the list of our other crates that it may depend on, also for tests. The
+/// names in the lists lack the prefix `clusterkit-`.
 const LAYERS: &[(&str, &str)] = &[
     ("clusterkit-core", ""),
     ("clusterkit-base", "core"),
@@ -28,7 +29,7 @@ const LAYERS: &[(&str, &str)] = &[
         "clusterkit-examples",
         "core base http client etcd clusterkit replica",
     ),
-    // The last three only for tests, and for the templates of `clusterkit new`.
+    // The last three are only for tests, and for the templates of `clusterkit new`.
     (
         "clusterkit-cli",
         "core base http tls client clusterkit replica sqlite",
@@ -49,7 +50,7 @@ const LEAVES: [&str; 7] = [
     "xtask-tools",
 ];
 
-/// Foreign crates that only these crates of ours may use.
+/// Third-party crates, each with the only crates of ours that may use it.
 const WALLS: &[(&str, &[&str])] = &[
     ("openraft", &["clusterkit-raft"]),
     ("bincode", &["clusterkit-raft"]),
@@ -69,7 +70,7 @@ const WALLS: &[(&str, &[&str])] = &[
     ("rcgen", &["clusterkit-tls"]),
 ];
 
-/// Foreign crates that the core may depend on, except for tests.
+/// The third-party crates that the core may depend on. Its tests may use others too.
 const CORE_MAY: &[&str] = &[
     "async-trait",
     "md-5",

@@ -70,7 +70,8 @@ fn resolve(page: &str, link: &str) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Returns the name under which a link finds the heading `line`, `None` if it is no heading.
+/// Returns the anchor with which a link refers to the heading `line`, or `None` if the line is not
+/// a heading.
 fn slug(line: &str) -> Option<String> {
     let title = line.strip_prefix('#')?.trim_start_matches('#').trim();
     let keep = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');

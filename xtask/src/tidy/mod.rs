@@ -1,8 +1,9 @@
 //! `cargo xtask tidy`: checks the rules of the repository that a program can check.
 //!
-//! Each rule is a pure function from text to [`Finding`](finding::Finding)s, with a unit test that breaks it. `layers` and
-//! `features` check the dependency graph, `surface` the public API, `circles` and `folders` the imports,
-//! `source` each Rust file, and `links` and `text` the documentation. What the compiler or clippy checks is not repeated.
+//! Each rule is a pure function from text to [`Finding`](finding::Finding)s, with a unit test that
+//! breaks it. `layers` and `features` check the dependency graph, `surface` the public API,
+//! `circles` and `folders` the imports, `source` each Rust file, and `links` and `text` the
+//! documentation. What the compiler or clippy checks is not repeated.
 
 mod circles;
 mod features;
@@ -23,7 +24,8 @@ use console::style;
 use xtask::times::human;
 use xtask::workspace::{Files, files, metadata, root};
 
-/// Checks the repository. `cli` is the command line of xtask, whose commands the README may show.
+/// Checks the repository. `cli` is the command line of xtask, whose commands the documentation may
+/// show.
 pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
     let watch = Stopwatch::start();
     let root = root()?;

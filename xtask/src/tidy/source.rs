@@ -10,7 +10,8 @@ use super::finding::Finding;
 /// Maximum number of lines of a file.
 const LINES_MAX: usize = 800;
 
-/// Names that only these places in `clusterkit-replica/src` may use.
+/// Names that are restricted within `clusterkit-replica/src`, each with the only files there that
+/// may use it.
 const DOORS: &[(&str, &[&str])] = &[
     ("NodeHandle", &["host/mod.rs"]),
     ("ClusterState", &["host/view.rs"]),
@@ -162,14 +163,15 @@ fn may_touch_files(path: &str) -> bool {
     ]
     .iter()
     .any(|part| path.contains(part));
-    // A client has no `Directory`, and a backup is not a node's data.
+    // The client's backup files are listed because a client has no `Directory`, and a backup is not
+    // a node's data.
     let modules = [
         "clusterkit-base/src/disk/claim.rs",
         "clusterkit-base/src/disk/os.rs",
         "clusterkit-base/src/disk/windows.rs",
         "clusterkit-client/src/backup/files.rs",
         "tests/sim/src/full/restores/merge.rs",
-        // It only reads the operator's tokens and certificates, which may be pipes.
+        // This file only reads the operator's tokens and certificates, which may be pipes.
         "clusterkit/src/config/files.rs",
         // SQLite opens its files by itself.
         "clusterkit-sqlite/src/files.rs",

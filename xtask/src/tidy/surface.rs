@@ -1,9 +1,11 @@
 //! Checks that no public signature contains a type of a dependency, so that the dependency can be
-//! replaced, and that [`COMPLETE`] crates re-export every type of our other crates in their signatures.
+//! replaced, and that [`COMPLETE`] crates re-export every type of our other crates in their
+//! signatures.
 //!
 //! It reads one file at a time with `syn`. `pub` means reachable, because the lint
-//! `unreachable_pub` refuses every other use. It does not detect a type behind an alias from
-//! another file. The signature of a `#[doc(hidden)]` method is no part of the API, and needs no re-exports.
+//! `unreachable_pub` rejects `pub` on every other item. The check does not detect a type behind an
+//! alias from another file. The signature of a `#[doc(hidden)]` method is not part of the API, and
+//! needs no re-exports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +45,8 @@ const FOREIGN: &[&str] = &[
     "anyhow",
 ];
 
-/// The ends of the paths of files that connect our crates with `tower`. All its services have the types of `http`.
+/// The path suffixes of the files that connect our crates with `tower`. They may expose foreign
+/// types, because all of tower's HTTP services use the types of `http`.
 const INTEROP: &[&str] = &[
     "/tower.rs",
     "/tower/by_owner.rs",
@@ -68,14 +71,14 @@ const LIBRARIES: &[&str] = &[
     "clusterkit-sim/src/",
 ];
 
-/// Crates that are a user's only dependency of ours.
+/// The crates that a user can have as the only dependency on ClusterKit.
 const COMPLETE: &[&str] = &[
     "clusterkit/src/",
     "clusterkit-client/src/",
     "clusterkit-replica/src/",
 ];
 
-/// Our crates whose types the [`COMPLETE`] ones re-export.
+/// Our crates whose types the [`COMPLETE`] crates re-export.
 const INNER: &[&str] = &[
     "clusterkit_core",
     "clusterkit_base",
@@ -84,8 +87,8 @@ const INNER: &[&str] = &[
     "clusterkit_etcd",
 ];
 
-/// Returns the names that a crate re-exports from its root and its public modules. A module stands for its types.
-/// `read` returns the text of a file in the crate's `src`.
+/// Returns the names that a crate re-exports from its root and its public modules. A module stands
+/// for its types. `read` returns the text of a file in the crate's `src`.
 pub(super) fn reexported(read: impl Fn(&str) -> Option<String>) -> BTreeSet<String> {
     let items_of = |file: &str| Some(syn::parse_file(&read(file)?).ok()?.items);
     let mut items = items_of("lib.rs").unwrap_or_default();
@@ -280,7 +283,8 @@ impl Surface<'_> {
         }
     }
 
-    /// Reports the type at `path`, which the public item `owner` contains, unless it is re-exported.
+    /// Reports the type at `path`, which the public item `owner` contains, unless it is
+    /// re-exported.
     fn must_reexport(&mut self, name: &Ident, path: &str, owner: &str) {
         let is_complete = COMPLETE
             .iter()

@@ -1,4 +1,5 @@
-//! Checks text files: no foreign registry, and only programs and commands in the documentation that can run.
+//! Checks text files: no package may come from another registry than crates.io, and the
+//! documentation may show only programs and commands that can run.
 //!
 //! `source` and `surface` also check the Rust files.
 
@@ -100,7 +101,7 @@ fn replaces_registry(line: &str) -> bool {
     .any(|start| line.starts_with(start))
 }
 
-/// Checks that every `cargo` command in the README exists.
+/// Checks that every `cargo` command in the README or on a page of the documentation exists.
 pub(super) fn check_commands(
     path: &str,
     content: &str,
@@ -158,7 +159,8 @@ fn check_xtask(words: &[&str], cli: &clap::Command) -> Option<String> {
             .get_arguments()
             .any(clap::Arg::is_trailing_var_arg_set)
         {
-            // Another program parses the rest, and its tests check the manual.
+            // Another program parses the remaining words, and that program's tests check them in
+            // the manual.
             break;
         }
         if let Some(flag) = word.strip_prefix("--") {

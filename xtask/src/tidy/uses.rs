@@ -1,4 +1,5 @@
-//! Finds which files of a crate use items of which other files. `circles` and `folders` make rules of it.
+//! Finds which files of a crate use items of which other files. `circles` and `folders` check their
+//! rules on the result.
 //!
 //! It follows the `mod` declarations from the root of the crate and ignores code of tests. It reads
 //! names only: a method call or a field access does not name the file that defines it.
@@ -66,7 +67,7 @@ struct Module {
 #[derive(Clone, Copy, Debug)]
 enum Place {
     Module(usize),
-    /// An item that this module defines.
+    /// An item that the module with this index defines.
     Item(usize),
     /// An item of another crate.
     Foreign,
@@ -206,7 +207,8 @@ impl Tree<'_> {
         end
     }
 
-    /// Records the names that `tree` imports. Only a private import is a use: a re-export is none.
+    /// Records the names that `tree` imports. Only a private import counts as a use: a re-export
+    /// does not.
     fn import(&mut self, module: usize, path: &[String], tree: &UseTree, is_private: bool) {
         let (name, alias) = match tree {
             UseTree::Path(inner) => {

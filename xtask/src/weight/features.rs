@@ -1,4 +1,5 @@
-//! `cargo xtask weight --features`: builds each library with each feature alone, and prints what the feature adds.
+//! `cargo xtask weight --features`: builds each library with each feature alone, and prints what
+//! the feature adds.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -49,7 +50,8 @@ fn measure(library: &str, feature: &str) -> anyhow::Result<(u64, f64)> {
         let message: Value = serde_json::from_str(message)?;
         let files = message["filenames"].as_array().into_iter().flatten();
         let files = files.filter_map(Value::as_str);
-        // The libraries of macros and build scripts are built without overflow checks.
+        // This leaves out the libraries of macros and build scripts, which are built without
+        // overflow checks.
         if message["profile"]["overflow_checks"] == true {
             archives.extend(
                 files

@@ -1,4 +1,5 @@
-//! [`Comparison`]: applies each batch to a storage and to a model, and compares their reads. `workload.rs` draws the batches.
+//! [`Comparison`]: applies each batch to a storage and to a model, and compares their reads.
+//! `workload.rs` generates the batches.
 
 use std::fmt::Display;
 
@@ -13,10 +14,10 @@ use crate::testing::StorageViolation;
 /// The most bytes that [`Storage::read_log`] may add to the length of each record.
 const OVERHEAD_MAX_BYTES: usize = 64;
 
-/// The reads of random ranges after each step.
+/// The number of random ranges that are read after each step.
 const RANGE_READS: usize = 4;
 
-/// The most operations of a batch that a violation lists.
+/// The maximum number of a batch's operations that are listed in a violation.
 const LISTED_MAX: usize = 6;
 
 pub(super) type Checked<T = ()> = Result<T, StorageViolation>;
@@ -27,7 +28,8 @@ pub(super) struct Comparison<'a> {
     storage: Box<dyn Storage>,
     model: MemoryStorage,
     feature_level: Option<u32>,
-    /// The overheads per record that explain all limited reads so far.
+    /// The values of the per-record overhead that are consistent with all size-limited reads so
+    /// far.
     overheads: Vec<usize>,
     rng: Rng,
     phase: &'static str,
@@ -82,7 +84,8 @@ impl<'a> Comparison<'a> {
         self.compare()
     }
 
-    /// Opens the storage while the closed one still exists, as it does when an application keeps a stopped node.
+    /// Reopens the storage while the closed instance still exists, as happens when an application
+    /// keeps a stopped node.
     pub(super) fn reopen(&mut self) -> Checked {
         self.storage.close();
         self.storage = (self.open)().map_err(failed("opening again after close"))?;
@@ -93,7 +96,8 @@ impl<'a> Comparison<'a> {
         self.compare()
     }
 
-    /// Checks that a closed storage refuses every call, or none as with the default of [`Storage::close`].
+    /// Checks that a closed storage refuses either every call, or no call, as with the default of
+    /// [`Storage::close`].
     pub(super) fn close_and_use(&mut self) -> Checked {
         let batch = [set(KEYS[0], Bytes::from_static(b"closing"))];
         self.write(&batch)?;
@@ -145,7 +149,7 @@ impl<'a> Comparison<'a> {
             let from = self.rng.u64(first.saturating_sub(2)..last + 3);
             let until = self.rng.u64(from..last + 4);
             let records = self.compare_log(from, until, usize::MAX)?;
-            // A limit within one byte of the end of a record.
+            // Choose a size limit within one byte of the end of a record.
             let prefix = &records[..self.rng.usize(..=records.len())];
             let bytes: usize = prefix.iter().map(|record| record.bytes.len()).sum();
             let max_bytes = self.rng.usize(bytes.saturating_sub(1)..=bytes + 1);
@@ -214,7 +218,7 @@ impl<'a> Comparison<'a> {
     ) -> Checked<(T, T)> {
         let expected = run(&self.model).expect("invariant: a MemoryStorage never fails");
         let found = run(&*self.storage).map_err(|source| {
-            // `Failed` has no field for the place.
+            // `Failed` has no field for the seed and the step, so they are logged.
             tracing::error!("{} failed", self.place(call));
             failed(self.phase)(source)
         })?;

@@ -1,4 +1,5 @@
-//! [`Workload`]: seeded random operations that the contract of `Storage` allows. `comparison.rs` checks their effect.
+//! [`Workload`]: seeded random operations that the contract of `Storage` allows. `comparison.rs`
+//! checks their effect.
 
 use std::ops::Range;
 
@@ -7,7 +8,8 @@ use fastrand::Rng;
 
 use crate::storage::{LogRecord, WriteOp};
 
-/// Keys that a storage may confuse: by a prefix, by what follows a dot, or by the last of 64 bytes.
+/// Keys that a faulty storage may confuse: one is a prefix of another, or they differ only after a
+/// dot, or only in the last of 64 bytes.
 pub(super) const KEYS: [&str; 9] = [
     "vote",
     "committed",
@@ -20,7 +22,8 @@ pub(super) const KEYS: [&str; 9] = [
     "a-key-of-the-greatest-length-that-the-contract-allows-ends-in-02",
 ];
 
-/// Long values repeat after this many bytes. It is a prime, so that swapped chunks change the value.
+/// Long values repeat after this many bytes. It is a prime, so that swapped chunks change the
+/// value.
 const PERIOD_BYTES: usize = 1_021;
 
 pub(super) struct Workload {

@@ -28,7 +28,7 @@ pub(super) fn claim(series: &Path, backup: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the backups in `series`, also unfinished ones, the newest first.
+/// Returns the backups in `series`, including unfinished ones, newest first.
 pub(super) fn list(series: &Path) -> io::Result<Vec<PathBuf>> {
     let mut backups = Vec::new();
     for entry in fs::read_dir(series)? {
@@ -47,9 +47,11 @@ pub(super) fn is_complete(backup: &Path) -> bool {
     backup.join(CHECKSUMS).exists()
 }
 
-/// Deletes the backups before `newest`, except that `keep` complete ones stay. Returns those that it has deleted.
+/// Deletes the backups that are older than `newest`, but keeps `keep` complete backups in total.
+/// Returns the deleted backups.
 ///
-/// Backups of other clusters stay too: a cluster that has started over without data must not displace them.
+/// Backups of other clusters stay too: a cluster that has started over without data must not
+/// displace them.
 pub(super) fn prune(series: &Path, newest: &Path, keep: NonZeroUsize) -> io::Result<Vec<PathBuf>> {
     let cluster_of = |backup: &Path| {
         let manifest: serde_json::Value =
@@ -66,7 +68,8 @@ pub(super) fn prune(series: &Path, newest: &Path, keep: NonZeroUsize) -> io::Res
         is_expired
     });
     for backup in &expired {
-        // First, so that an interrupted deletion leaves nothing that looks complete.
+        // The checksums are deleted first, so that an interrupted deletion leaves nothing that
+        // looks complete.
         if is_complete(backup) {
             fs::remove_file(backup.join(CHECKSUMS))?;
         }

@@ -1,4 +1,5 @@
-//! `clusterkit dev`: runs an application as a local cluster. `os` has all that differs between Unix and Windows.
+//! `clusterkit dev`: runs an application as a local cluster. `os` has all that differs between Unix
+//! and Windows.
 
 #[cfg_attr(unix, path = "unix.rs")]
 #[cfg_attr(windows, path = "windows.rs")]

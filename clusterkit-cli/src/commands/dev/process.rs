@@ -1,4 +1,5 @@
-//! [`Node`]: a process of the application, with its options in the environment and its output in a file.
+//! [`Node`]: a process of the application, with its options in the environment and its output in a
+//! file.
 
 use std::fs::OpenOptions;
 use std::path::PathBuf;
@@ -15,7 +16,8 @@ use super::tracebacks::Tracebacks;
 use crate::failure::Failure;
 use crate::output::note;
 
-/// The options that say which node a process is. The others may come from the environment of the user.
+/// The options that identify a node, which `dev` controls. All other options may come from the
+/// user's environment.
 const FIXED: [&str; 10] = [
     "ADVERTISE_ADDR",
     "BOOTSTRAP",
@@ -29,7 +31,8 @@ const FIXED: [&str; 10] = [
     "RAFT_ADDR",
 ];
 
-/// Makes replicas that diverge fail at the first call. The user may turn it off, for example for a benchmark.
+/// Makes replicas that diverge fail at the first call. The user may turn it off, for example for a
+/// benchmark.
 const CHECK_EVERY_WRITE: &str = "CLUSTERKIT_CHECK_EVERY_WRITE";
 
 /// The settings of a node, which stay the same across restarts.
@@ -53,12 +56,13 @@ pub(super) struct Node {
     pub(super) config: NodeConfig,
     /// The processes of the last start.
     group: ProcessGroup,
-    /// The id of their leader, until its exit has been handled.
+    /// The process id of the group's leader, until its exit has been handled.
     pid: Option<u32>,
     tracebacks: Tracebacks,
 }
 
-/// How often, and how many times, the process group is polled after its leader has exited.
+/// The interval and the maximum number of the polls of the process group after its leader has
+/// exited.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const GROUP_POLLS_MAX: usize = 250;
 
@@ -94,7 +98,7 @@ impl Node {
                 self.id()
             )));
         }
-        // What the last process may have left behind.
+        // Kill any processes that the previous start has left behind.
         self.group.kill();
         self.group = spawn(&self.config, program)?;
         self.pid = self.group.leader().id();
@@ -110,7 +114,7 @@ impl Node {
     pub(super) async fn kill(&mut self) {
         self.group.kill();
         if self.pid.take().is_some() {
-            // It has ended, or ends now.
+            // The process has already exited or is about to, so this wait is short.
             let _ = self.group.leader().wait().await;
             report_death(&self.config.directory).await;
             note(format!("{} is killed", self.id()));
@@ -129,7 +133,7 @@ impl Node {
         self.pid?;
         let status = self.group.leader().try_wait().ok().flatten()?;
         self.pid = None;
-        // On Unix, this forgets an id that may be reused.
+        // On Unix, this forgets the id of the process group, which the system may reuse.
         self.group.has_exited();
         report_death(&self.config.directory).await;
         Some(describe(status))
@@ -208,7 +212,7 @@ fn spawn(config: &NodeConfig, program: &[String]) -> Result<ProcessGroup, Failur
         .env("DATA_DIR", &config.directory)
         .env("PORT", config.app_port.to_string())
         .env("NO_COLOR", "1")
-        // Errors are one line. A panic still shows its location.
+        // Without backtraces, an error takes one line. A panic still shows its location.
         .env("RUST_LIB_BACKTRACE", "0")
         .stdin(Stdio::null())
         .stdout(output)

@@ -1,7 +1,7 @@
 //! Supervises the nodes of `clusterkit dev`, and takes commands from standard input.
 //!
-//! The application reads its options from the environment; `process` starts and stops it. The cluster's state is only what
-//! the nodes report.
+//! The application reads its options from the environment; `process` starts and stops it. The
+//! cluster's state is only what the nodes report.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,18 +30,21 @@ use crate::times::stamp;
 /// How often the status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const POLL_TIMEOUT: Duration = Duration::from_millis(400);
-/// An application that has not responded by then may not embed a node.
+/// If no node has responded after this time, a hint is printed: the application may not embed a
+/// node at all.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node that has not shut down by then is killed.
+/// The timeout of a graceful shutdown, after which the node is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// Until then, the status `unavailable` is expected and not printed.
+/// For this long after the start, the status `unavailable` is expected and not printed.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
-/// Node N listens on the base port plus N, and its application this much above.
+/// Node N listens on the base port plus N. The port of its application is higher by this offset.
 const APP_PORT_OFFSET: u16 = 50;
-/// With more nodes, their ports would collide with those of the applications.
+/// The maximum number of nodes. With more, the ports of the nodes would collide with the ports of
+/// the applications.
 const NODES_MAX: u16 = APP_PORT_OFFSET - 1;
-/// More input than this is not commands, but a wrong file or pipe.
+/// The limit on standard input. More input than this cannot be commands, and must come from a wrong
+/// file or pipe.
 const INPUT_MAX_BYTES: u64 = 1 << 20;
 const HELP: &str = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a \
                     node   l 2: its log   q: quit";
@@ -158,7 +161,8 @@ impl Dev {
                             tell(failure);
                         }
                     }
-                    // Without a terminal, a signal ends the cluster.
+                    // Standard input has ended, as it does without a terminal. The cluster keeps
+                    // running until a signal arrives.
                     None => input = None,
                 },
                 () = poll_due(&mut polls, &mut self.nodes) => {
@@ -228,7 +232,8 @@ impl Dev {
     /// Prints what has changed since the last poll.
     async fn poll(&mut self) {
         for node in &mut self.nodes {
-            // In this order, the traceback of a process that has exited is complete.
+            // Check for the exit first, so that the traceback of a process that has exited is
+            // complete.
             let exit = node.take_exit().await;
             node.print_tracebacks();
             if let Some(ended) = exit {
@@ -337,8 +342,9 @@ impl Dev {
     }
 }
 
-/// Returns a prefix that belongs to the data in `directory`, if the nodes inherit an etcd but no prefix. With the default
-/// one, they would join the cluster of an earlier run, or one in production.
+/// Returns an etcd key prefix that belongs to the data in `directory`, if the environment names an
+/// etcd but no prefix. With the default prefix, the nodes would join the cluster of an earlier run,
+/// or a production cluster.
 fn etcd_prefix(directory: &Path) -> Result<Option<String>, Failure> {
     let is_set = |name: &str| {
         std::env::var_os(name).is_some_and(|value| input::is_set(name.as_ref(), &value))
@@ -361,7 +367,8 @@ fn etcd_prefix(directory: &Path) -> Result<Option<String>, Failure> {
     Ok(Some(prefix.trim().to_owned()))
 }
 
-/// Returns a client for the node with this data directory. A secured node has written a token for operators there.
+/// Returns a client for the node with this data directory. A secured node has written a token for
+/// operators there.
 fn client(directory: &Path) -> HttpClient {
     let token = std::fs::read_to_string(directory.join("operator"));
     let secured = token.ok().and_then(|token| secured_http(token.trim()).ok());

@@ -1,4 +1,5 @@
-//! [`Tracebacks`]: finds Python's tracebacks, and the panics of Rust and Go, in the log of a node. `process` prints them.
+//! [`Tracebacks`]: finds Python's tracebacks, and the panics of Rust and Go, in the log of a node.
+//! `process` prints them.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -6,15 +7,16 @@ use std::path::Path;
 
 /// A poll reads no more than this, so that a flood of output does not delay commands and signals.
 const POLL_MAX_BYTES: u64 = 1 << 20;
-/// The rest of a longer line is only in the log.
+/// The maximum length of a printed line. The rest of a longer line is only in the log.
 const LINE_MAX_BYTES: usize = 16 << 10;
-/// The lines that are shown after the last frame. The message of an exception can have several.
+/// The maximum number of lines shown after the last frame. The message of an exception can span
+/// several lines.
 const MESSAGE_MAX_LINES: usize = 30;
 
 /// Follows a log.
 ///
-/// Nothing marks the end of a traceback. It is taken to end at the next log record, when the output pauses for a whole
-/// poll, or after [`MESSAGE_MAX_LINES`].
+/// Nothing marks the end of a traceback. It is taken to end at the next log record, when the output
+/// pauses for a whole poll, or after [`MESSAGE_MAX_LINES`].
 #[derive(Debug)]
 pub(super) struct Tracebacks {
     offset: u64,
@@ -34,7 +36,8 @@ impl Tracebacks {
         }
     }
 
-    /// Returns the lines of tracebacks that were appended to `log` since the last call. They are not escaped.
+    /// Returns the lines of tracebacks that were appended to `log` since the last call. They are
+    /// not escaped.
     pub(super) fn poll(&mut self, log: &Path) -> Vec<String> {
         // The cluster keeps running if the user deletes a log.
         let appended = self.read(log).unwrap_or_default();
@@ -85,8 +88,8 @@ impl Tracebacks {
 }
 
 fn begins_traceback(line: &str) -> bool {
-    // A frame suffices: a `SyntaxError` has no heading, and the node's log can interrupt a traceback. Exception groups
-    // have a margin of `|`.
+    // A frame suffices: a `SyntaxError` has no heading, and the node's log can interrupt a
+    // traceback. Exception groups have a margin of `|`.
     let is_python = line.contains("Traceback (most recent call last)")
         || line.trim_start_matches([' ', '|']).starts_with("File \"") && line.contains("\", line ");
     let is_rust = line.starts_with("thread '") && line.contains(" panicked at ");
@@ -96,7 +99,8 @@ fn begins_traceback(line: &str) -> bool {
     is_python || is_rust || is_go
 }
 
-/// Rust numbers its frames, and Go indents their locations.
+/// Returns whether `line` is a stack frame of a panic. Rust numbers its frames, and Go indents
+/// their locations.
 fn is_frame_of_panic(line: &str) -> bool {
     let label = line.trim_start().split_once(": ");
     label.is_some_and(|(number, _)| number.parse::<u16>().is_ok())
@@ -106,7 +110,8 @@ fn is_frame_of_panic(line: &str) -> bool {
 /// Whether `line` is JSON, or begins with a level, a timestamp or an IP address.
 fn is_log_record(line: &str) -> bool {
     const LEVELS: [&str; 6] = ["TRACE", "DEBUG", "INFO", "WARN", "ERROR", "CRITICAL"];
-    /// Fewer digits are more likely an index in a validation error.
+    /// The minimum number of digits in a timestamp or an IP address. A word with fewer digits is
+    /// more likely an index in a validation error.
     const DIGITS_MIN: usize = 4;
     let word = line
         .split(' ')

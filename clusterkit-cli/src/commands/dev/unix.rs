@@ -15,9 +15,11 @@ pub(super) use crate::commands::death::report as report_death;
 #[derive(Debug)]
 pub(super) struct ProcessGroup {
     leader: Child,
-    /// `None` once all have exited, because the id may then be reused.
+    /// The id of the process group. It is `None` once all processes have exited, because the id may
+    /// then be reused.
     id: Option<Pid>,
-    /// Kills the group when its pipe from this process closes, which even SIGKILL does.
+    /// Kills the group when its pipe from this process closes, which happens even if this process
+    /// gets SIGKILL.
     watchdog: Option<Child>,
 }
 
@@ -67,7 +69,8 @@ impl ProcessGroup {
     }
 }
 
-/// The watchdog is a shell in a group of its own, so that no kill of this program by name or by group reaches it.
+/// Starts the watchdog. It is a shell in a process group of its own, so that it survives when this
+/// program is killed by name or by group.
 fn spawn_watchdog(group: i32) -> io::Result<Child> {
     Command::new("/bin/sh")
         .args(["-c", &format!("read _; kill -s KILL -- -{group}")])

@@ -11,7 +11,7 @@ use tokio::signal::windows::{CtrlBreak, CtrlC, ctrl_break, ctrl_c};
 
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
 
-/// Only Linux can prove a death, so the cluster waits for the lease.
+/// Does nothing. A death can be proven only on Linux, so the cluster waits for the lease to expire.
 #[allow(clippy::unused_async, reason = "the same signature as on Unix")]
 pub(super) async fn report_death(_directory: &Path) {}
 
@@ -31,7 +31,8 @@ impl ProcessGroup {
         self.0.inner_mut()
     }
 
-    /// Asks all processes to shut down gracefully. Without a console, Ctrl-Break cannot be sent, and they are killed.
+    /// Asks all processes to shut down gracefully. Without a console, Ctrl-Break cannot be sent,
+    /// and they are killed.
     pub(super) fn terminate(&mut self) {
         if Interruptible::terminate(self).is_err() {
             self.kill();
@@ -39,7 +40,7 @@ impl ProcessGroup {
     }
 
     pub(super) fn kill(&mut self) {
-        // It fails if all of them have ended.
+        // The call fails if all processes have already exited.
         let _ = self.0.start_kill();
     }
 

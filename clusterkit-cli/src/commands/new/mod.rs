@@ -1,7 +1,9 @@
-//! `clusterkit new`: writes the Cargo package of a replicated service, or a Python project with the files in `python`.
+//! `clusterkit new`: writes the Cargo package of a replicated service, or a Python project with the
+//! files in `python`.
 //!
-//! Its `main.rs` is `template.rs`, which is also the example `template` and a module of the tests. `sqlite.rs` is the same
-//! for `--sqlite`. `source` says where the package gets ClusterKit from.
+//! The package's `main.rs` is `template.rs`, which is also the example `template` and a module of
+//! the tests. `sqlite.rs` plays the same role for `--sqlite`. The module `source` decides where the
+//! package gets ClusterKit from.
 
 mod source;
 
@@ -17,7 +19,8 @@ use source::Source;
 
 const NAME_MAX_BYTES: usize = 64;
 
-/// Cargo refuses a binary with the name of one of its directories. The others are the package's dependencies.
+/// The names that a package must not have. Cargo refuses a binary that is named like one of its
+/// build directories, and the remaining names are the package's dependencies.
 const RESERVED: [&str; 18] = [
     "build",
     "deps",
@@ -41,7 +44,7 @@ const RESERVED: [&str; 18] = [
 
 /// A Rust service.
 struct Template {
-    /// Those of ours that it depends on.
+    /// The ClusterKit crates that the service depends on.
     crates: &'static [&'static str],
     source: &'static str,
     /// The arguments of `curl` for a first write and a first read.

@@ -14,7 +14,8 @@ pub(super) enum Source {
     },
     /// The absolute path of a clone.
     Clone(String),
-    /// The version of this command. Only a command that came from there knows that the names on crates.io are ours.
+    /// crates.io, at the version of this command. Only a command that was installed from crates.io
+    /// can be sure that the crate names there are ours.
     CratesIo,
 }
 
@@ -42,7 +43,8 @@ impl Source {
         }
     }
 
-    /// Returns the source from which `cargo install` has fetched this command, or else the clone in which it was built.
+    /// Returns the source from which `cargo install` has fetched this command, or else the clone in
+    /// which it was built.
     pub(super) fn of_this_command() -> Result<Self, Failure> {
         let built_in = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let found = Self::installed_from().or_else(|| Self::clone_at(&built_in).ok());
@@ -54,8 +56,8 @@ impl Source {
         })
     }
 
-    /// Reads Cargo's record of installed packages, which is beside their directory `bin`. Cargo's own checkout would not
-    /// do, because it is a cache.
+    /// Finds the source in Cargo's record of installed packages, which is beside the directory
+    /// `bin`. Cargo's own checkout of the source would not do, because it is only a cache.
     fn installed_from() -> Option<Self> {
         let record = env::current_exe()
             .ok()?

@@ -1,6 +1,8 @@
-//! Sharded, replicated SQLite, with the command `put` and the query `get`. Send JSON to any node: `POST /v1/calls/put`.
+//! Sharded, replicated SQLite, with the command `put` and the query `get`. Send JSON to any node:
+//! `POST /v1/calls/put`.
 //!
-//! `clusterkit dev` runs it as a local cluster. The calls use the port of the cluster, so secure the cluster before others can reach it.
+//! `clusterkit dev` runs it as a local cluster. The calls use the port of the cluster, so secure
+//! the cluster before others can reach it.
 
 use clusterkit_replica::typed::{TypedAnswer, TypedCommand, TypedQuery};
 use clusterkit_replica::{Options, Replica, StoreError, Write};

@@ -1,9 +1,12 @@
-//! A replicated service that keeps lists of items. It has the commands `add` and `remove`, and the query `show`.
+//! A replicated service that keeps lists of items. It has the commands `add` and `remove`, and the
+//! query `show`.
 //!
-//! Rust programs call them with `Client::write` and `Client::read`. Others send JSON to any node: `POST /v1/calls/add`.
+//! Rust programs call them with `Client::write` and `Client::read`. Others send JSON to any node:
+//! `POST /v1/calls/add`.
 //!
-//! `clusterkit dev` runs it as a local cluster, and `cargo test` runs the tests at the end of this file. The calls use the port of
-//! the cluster, so secure the cluster before others can reach that port.
+//! `clusterkit dev` runs it as a local cluster, and `cargo test` runs the tests at the end of this
+//! file. The calls use the port of the cluster, so secure the cluster before others can reach that
+//! port.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +14,8 @@ use clusterkit_replica::typed::{TypedAnswer, TypedCommand, TypedQuery, answer};
 use clusterkit_replica::{Error, InMemory, Options, Replica, State, Write};
 use serde::{Deserialize, Serialize};
 
-// The calls. Move them into a crate that depends on `clusterkit-client`, and that crate is your SDK.
+// The calls. Move them into a crate that depends on `clusterkit-client`, and that crate is your
+// SDK.
 
 #[derive(Serialize, Deserialize)]
 struct Add {
@@ -65,7 +69,8 @@ struct Lists {
     items: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// A change of the data. Operations are stored too: add variants, but do not change them or their commands.
+/// A change of the data. Operations are stored too: add variants, but do not change them or their
+/// commands.
 #[derive(Serialize, Deserialize)]
 enum Op {
     Add(Add),
@@ -156,7 +161,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_list_survives_the_loss_of_its_primary() -> Result<(), Box<dyn std::error::Error>> {
-        // The default of a test cluster fails over sooner, but takes a stall of 0.2 s for a failure.
+        // The default of a test cluster fails over sooner, but takes a stall of 0.2 s for a
+        // failure.
         let start =
             |_, options: Options| super::start(options.partitions(16).profile(Profile::Lan));
         let mut cluster = TestCluster::start_application(3, start).await?;

@@ -9,7 +9,8 @@ use tokio::signal::unix::{SignalKind, signal};
 /// No system has a signal above this number.
 const SIGNAL_MAX: i32 = 128;
 
-/// The signals that cannot be caught, or that report a fault or a terminal access of this process itself.
+/// The signals that cannot be caught, or that report a fault or a terminal access of this process
+/// itself.
 const NOT_FORWARDED: [Signal; 10] = [
     Signal::KILL,
     Signal::STOP,
@@ -23,7 +24,8 @@ const NOT_FORWARDED: [Signal; 10] = [
     Signal::TTOU,
 ];
 
-/// The signals that a terminal sends to the application itself. A second Ctrl-C would abort its graceful shutdown.
+/// The signals that a terminal sends directly to the application. Forwarding them too would deliver
+/// a second Ctrl-C, which aborts the graceful shutdown.
 const FROM_TERMINAL: [Signal; 4] = [Signal::INT, Signal::QUIT, Signal::TSTP, Signal::WINCH];
 
 /// Returns the signal with this number, which may be a real-time signal.
@@ -38,7 +40,8 @@ pub(super) fn from_raw(number: i32) -> Option<Signal> {
 pub(super) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
     let mut listeners = Vec::new();
     for kind in (1..=SIGNAL_MAX).filter_map(from_raw) {
-        // As under `nohup`. With a handler here, the application would get the default action.
+        // A SIGHUP that is ignored, as under `nohup`, must stay ignored. With a handler here, the
+        // application would inherit the default action instead.
         let stays_ignored = kind == Signal::HUP && ignores_hangup();
         if stays_ignored || NOT_FORWARDED.contains(&kind) {
             continue;

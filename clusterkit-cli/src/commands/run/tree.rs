@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clusterkit_core::lease::ProcessRecord;
 use rustix::process::Pid;
 
-/// The lock file of a data directory that a process has open. That makes the process a node.
+/// A data directory's lock file that a process has open. Such a process is a node.
 pub(super) struct OpenLock {
     pub(super) process: Pid,
     pub(super) directory: PathBuf,
@@ -33,7 +33,7 @@ impl OpenLock {
 
 /// Makes this process the parent of descendants whose own parent exits.
 pub(super) fn adopt_orphans() {
-    // Without it, they go to the init process, and are not supervised.
+    // If this fails, orphans go to the init process, and are not supervised.
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 }

@@ -4,7 +4,8 @@ use alloc::vec;
 
 use super::*;
 
-/// Returns the first nodes that are reported down, and when. `events` runs before the poll of each millisecond.
+/// Returns the first nodes that are reported down, and when. `events` runs before the poll of each
+/// millisecond.
 fn first_verdict(events: impl Fn(&mut Scene, u64)) -> (Vec<u64>, u64) {
     let mut scene = Scene::new(&[7, 8, 9]);
     let mut next = at(0);
@@ -22,7 +23,8 @@ fn first_verdict(events: impl Fn(&mut Scene, u64)) -> (Vec<u64>, u64) {
     panic!("no verdict");
 }
 
-/// Lets `node` send heartbeats until `last`, and refuse a connection 400 ms later if `refuses`.
+/// Lets `node` send heartbeats until `last`. If `refuses` is set, the node refuses a connection 400
+/// ms later.
 fn dies(scene: &mut Scene, ms: u64, node: u64, last: u64, refuses: bool) {
     if ms <= last {
         scene.hear(ms, &[node]);

@@ -5,7 +5,7 @@ use alloc::vec;
 use super::*;
 
 impl Scene {
-    /// Node `by` reports that it probed `of` at `sent` and got an answer.
+    /// Node `by` reports that it probed node `of` at `sent` and got a response.
     fn see(&mut self, millis: u64, by: u64, of: u64, sent: u64) -> Heard {
         let age = Duration::from_millis(millis - sent);
         let by = RaftId(by);
@@ -14,8 +14,8 @@ impl Scene {
             .handle_sighting(by, of, Incarnation::first(0), age, at(millis))
     }
 
-    /// Polls and returns the nodes that are down, those that are vouched for, and those that hear
-    /// them.
+    /// Polls and returns the nodes that are down, the nodes that are vouched for, and the members
+    /// that reach the latter.
     fn judge(&mut self, millis: u64) -> (Vec<u64>, Vec<u64>, Vec<u64>) {
         let verdicts = self.detector.poll(at(millis));
         let ids = |nodes: &[RaftId]| nodes.iter().map(|node| node.0).collect::<Vec<u64>>();
@@ -123,7 +123,7 @@ fn a_vouched_node_that_dies_is_reported_down_one_window_after_its_last_sighting_
 fn only_sightings_by_live_nodes_of_the_present_process_count() {
     let mut scene = Scene::new(&[2, 3, 4]);
     scene.hear(900, &[2, 3, 4]);
-    // Node 3 dies with node 2. Its sighting counts until node 3 is silent itself.
+    // Node 3 dies together with node 2. Its sighting stays valid until node 3 is silent itself.
     scene.hear(1_000, &[3]);
     assert_eq!(scene.see(1_000, 3, 2, 1_000), Heard::Counted);
     for now in [1_300, 1_900, 2_250] {
@@ -160,6 +160,6 @@ fn a_silent_node_is_reported_down_at_the_limit_although_others_see_it() {
     let (when, verdicts) = scene.seen_by(&[3, 4], 100, 60_000).unwrap();
     assert_eq!(verdicts.down, [RaftId(2)]);
     assert_eq!(verdicts.down_although_seen, [RaftId(2)]);
-    // 20 times the patience, and one window.
+    // 20 times the heartbeat timeout, plus one window.
     assert!((21_300..=21_400).contains(&when), "at {when} ms");
 }

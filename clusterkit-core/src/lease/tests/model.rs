@@ -27,7 +27,8 @@ use crate::time::{Instant, UnixMillis};
 const NODES: u64 = 3;
 const PARTITIONS: u32 = 2;
 const MS: u64 = 1_000_000;
-/// How long faults happen, and when the run ends. All partitions must have owners by then.
+/// The time at which faults stop, and the time at which the run ends. All partitions must have
+/// owners by the end.
 const TROUBLE: u64 = 20_000 * MS;
 const END: u64 = 30_000 * MS;
 pub(super) const AT: UnixMillis = UnixMillis(1);
@@ -145,7 +146,7 @@ pub(super) struct Process {
     applied: usize,
     pub(super) lease: Lease,
     book: LeaseTable,
-    /// The term in which it believes to be the leader.
+    /// The term in which the process believes that it is the leader.
     leads: Option<u64>,
     cut_until: u64,
 }
@@ -367,7 +368,7 @@ impl World {
         self.after(90 * MS + spread, Happens::Pulse(at));
     }
 
-    /// Sends a request to a random process that believes to be the leader.
+    /// Sends a lease request to a random process that believes that it is the leader.
     fn ask(&mut self, at: usize) {
         let leaders = self.processes.iter().enumerate();
         let leaders: Vec<usize> = leaders
@@ -591,7 +592,7 @@ impl World {
         self.after(next, Happens::Restart);
     }
 
-    /// Stops the present process of every node in good order and starts the next one at once.
+    /// Shuts the current process of every node down gracefully and starts the next one at once.
     /// Earlier processes that did not notice their replacement still run.
     fn stop_all(&mut self) {
         if self.now >= TROUBLE {

@@ -1,4 +1,5 @@
-//! What a node does that is not a member: it joins a cluster, or elects the founder of a new one with the other nodes.
+//! The decisions of a node that is not a member: it joins a cluster, or elects the founder of a new
+//! cluster with the other nodes.
 //!
 //! The parent module explains the election, and collects the greetings that it uses.
 
@@ -35,7 +36,8 @@ impl ClusterSearch {
             ));
         }
         if let Some(reason) = &self.refusal {
-            // A second cluster beside that one would look healthy.
+            // The rejection shows that a cluster exists. A second cluster beside it would look
+            // healthy, so do not bootstrap one.
             return Next::Wait(reason.clone());
         }
         if let Some(node) = self.member_of_stopped() {
@@ -70,7 +72,7 @@ impl ClusterSearch {
             return Next::Bootstrap;
         }
         if now.saturating_since(self.asked_at) >= ANSWER_VALID {
-            // The process was paused. Its seeds may have formed a cluster since they answered.
+            // The process was paused. Its seeds may have formed a cluster since they responded.
             return Next::Wait("the responses of the seeds are stale".into());
         }
         let founder = self.founder(now);
@@ -148,8 +150,8 @@ impl ClusterSearch {
             return self.me.disk;
         }
         if let Some((disk, _)) = self.backs.filter(|(_, until)| now < *until) {
-            // A node that backs another node forms no cluster itself, so this node need not back
-            // it.
+            // A node that backs another node bootstraps no cluster itself, so this node is released
+            // from backing it.
             let backs_another = self.contacts.get(&disk).is_some_and(|contact| {
                 matches!(contact.greeting.standing, SearchState::Looking { backs, .. }
                     if backs != disk)

@@ -47,22 +47,27 @@ pub struct Greeting {
     pub is_seed: bool,
     /// Whether the process is about to stop.
     pub is_stopping: bool,
-    /// Other nodes that it knows, at most [`KNOWN_MAX`](super::KNOWN_MAX). A member's response to another member
-    /// includes the requester.
+    /// Other nodes that it knows, at most [`KNOWN_MAX`](super::KNOWN_MAX). A member's response to
+    /// another member includes the requester.
     pub knows: Vec<Peer>,
-    /// In a response: whether the requester was admitted in a history that the cluster has abandoned.
+    /// In a response: whether the requester was admitted in a history that the cluster has
+    /// abandoned.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub disowns: bool,
-    /// The log index at which the generation of the cluster began: see [`crate::state::ClusterState::generation`].
+    /// The log index at which the generation of the cluster began: see
+    /// [`crate::state::ClusterState::generation`].
     #[serde(default, skip_serializing_if = "is_first")]
     pub generation: u64,
-    /// When the longest-serving member has joined. `None` unless the sender is a member of a settled cluster.
+    /// When the longest-serving member has joined. `None` unless the sender is a member of a
+    /// settled cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_join: Option<UnixMillis>,
-    /// The feature level of the sender's build, whatever level it announces. 0 from a build below level 13.
+    /// The feature level of the sender's build, whatever level it announces. 0 from a build below
+    /// level 13.
     #[serde(default)]
     pub build_level: u32,
-    /// The feature level of the cluster in the sender's state. 0 from a build below level 13, or without a state.
+    /// The feature level of the cluster in the sender's state. 0 from a build below level 13, or
+    /// without a state.
     #[serde(default)]
     pub cluster_level: u32,
 }

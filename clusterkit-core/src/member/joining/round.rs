@@ -1,10 +1,11 @@
 //! Chooses the nodes that one round of discovery contacts.
 //!
-//! A full round contacts all seeds, and every node that other nodes have named. If all nodes did that, forming a
-//! cluster would take a quadratic number of greetings. But only the founder has to find and count the others. So a
-//! new node with a *guide*, which is the founder or a member, makes a partial round: it contacts the guide, the
-//! founders that other nodes name, and its seeds, or only a few of them if a number of nodes is expected. While its
-//! guide is silent, it makes full rounds.
+//! A full round contacts all seeds, and every node that other nodes have named. If all nodes did
+//! that, forming a cluster would take a quadratic number of greetings. But only the founder has to
+//! find and count the others. So a new node with a *guide*, which is the founder or a member, makes
+//! a partial round: it contacts the guide, the founders that other nodes name, and its seeds, or
+//! only a few of them if a number of nodes is expected. While its guide is silent, it makes full
+//! rounds.
 //!
 //! Invariant: no node bootstraps a cluster after a partial round.
 
@@ -17,12 +18,13 @@ use crate::collections::CollectTree as _;
 use crate::id::RaftId;
 use crate::time::Instant;
 
-/// The number of seeds that every partial round contacts. A round with no more nodes than this is always full.
+/// The number of seeds that every partial round contacts. A round with at most this many targets is
+/// always full.
 const FANOUT: usize = 5;
 
 impl ClusterSearch {
-    /// Returns whether this node waits for a cluster that it has heard of, although all seeds have responded in this round,
-    /// and none of them belongs to a cluster.
+    /// Returns whether this node still waits for a cluster that it has heard of, although all seeds
+    /// have responded in this round and none of them belongs to a cluster.
     #[must_use]
     pub fn has_outlived_cluster(&self) -> bool {
         self.member_of_stopped().is_some()
@@ -34,9 +36,9 @@ impl ClusterSearch {
                 .all(|contact| contact.greeting.cluster.is_none())
     }
 
-    /// Begins a round and returns the addresses to contact. `seeds` are the current addresses of the
-    /// seeds. `may_be_more`: whether one of them is a host name that may resolve to more nodes
-    /// later.
+    /// Begins a round and returns the addresses to contact. `seeds` are the current addresses of
+    /// the seeds. `may_be_more` is set if one of the seeds is a host name that may resolve to more
+    /// nodes later.
     pub fn begin_round(
         &mut self,
         seeds: &[Arc<str>],
@@ -85,7 +87,8 @@ impl ClusterSearch {
         let named = self.recent_contacts(now).filter_map(Contact::founder);
         let named = named.filter(|peer| peer.disk != self.me.disk);
         let mut targets: BTreeSet<_> = named.map(|peer| Arc::clone(&peer.address)).collect_tree();
-        // The first seeds, or a founder that was not asked yet, may turn out to be a guide.
+        // One of the first seeds, or a founder that was not contacted yet, may turn out to be a
+        // guide.
         let mut may_find_guide = self.rounds == 0;
         for address in &targets {
             let has_room = self.founders_asked.len() < CONTACTS_MAX;
@@ -97,17 +100,20 @@ impl ClusterSearch {
             None => return None,
         }
         if self.rules.expect <= 1 {
-            // No majority protects the bootstrap, and a seed that the founder cannot see may have a cluster.
+            // Contact all seeds: no quorum protects the bootstrap, and a seed that the founder
+            // cannot reach may belong to a cluster.
             targets.extend(self.seeds.keys().cloned());
         }
-        // The other seeds take turns: one of them may know no other node.
+        // The remaining seeds are contacted in turn, one per round, because one of them may know no
+        // other node.
         let in_turn = self.rounds.checked_rem(self.seeds.len());
         let in_turn = in_turn.and_then(|at| self.seeds.keys().nth(at));
         targets.extend(self.seeds.keys().take(FANOUT).chain(in_turn).cloned());
         Some(targets)
     }
 
-    /// Returns a node that was heard recently, and that finds the other nodes on behalf of this one.
+    /// Returns a node that was heard recently, and that finds the other nodes on behalf of this
+    /// one.
     fn guide(&self, now: Instant) -> Option<&Peer> {
         let backed = (!self.takes_part).then(|| self.founder(now));
         let guides = |contact: &&Contact| {
@@ -133,7 +139,8 @@ impl ClusterSearch {
 }
 
 impl Contact {
-    /// Returns the other node that this one backs, or that has bootstrapped its cluster, while that is not settled.
+    /// Returns the founder that this contact names: the other node that it backs or, while its
+    /// cluster is not settled, the node that bootstrapped that cluster.
     fn founder(&self) -> Option<&Peer> {
         let mut known = self.greeting.knows.iter();
         match self.greeting.standing {

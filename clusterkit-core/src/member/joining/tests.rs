@@ -19,7 +19,7 @@ use std::vec::Vec;
 
 use super::*;
 
-/// How long a round waits for answers.
+/// How long a round waits for responses.
 const LIMIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ enum Shape {
     Hub,
     /// The seed of each node is the next one.
     Ring,
-    /// The seed of each node is the previous one; the first node has itself.
+    /// The seed of each node is the previous node; the first node is its own seed.
     Chain,
 }
 
@@ -70,7 +70,7 @@ struct Plan {
     expect: usize,
     /// The percentage of messages that are lost.
     loss: u64,
-    /// How many cuts and restarts there are in the first minute.
+    /// The number of network partitions and restarts in the first minute.
     faults: u64,
 }
 
@@ -106,7 +106,7 @@ struct Disk {
 struct Node {
     disk: Disk,
     joining: Option<ClusterSearch>,
-    /// Raised with every start, stop and new search. Events for an earlier value are ignored.
+    /// Incremented with every start, stop and new search. Events for an earlier value are ignored.
     life: u64,
     pending: usize,
     round: u64,
@@ -148,7 +148,8 @@ struct Lab {
     agenda: BTreeMap<(Instant, u64), Event>,
     sequence: u64,
     nodes: Vec<Node>,
-    /// One bit per node: nodes on different sides do not reach each other.
+    /// The network partition, as one bit per node: nodes on different sides do not reach each
+    /// other.
     side: u64,
     /// The nodes that were admitted to each cluster.
     clusters: BTreeMap<ClusterId, BTreeSet<usize>>,
@@ -219,7 +220,7 @@ impl Lab {
         let last = disk.last;
         disk.last = last.next(0);
         let mut bytes = [0; 16];
-        // Disk ids are in another order than node ids.
+        // Disk ids sort in a different order than node ids.
         bytes[1] = u8::try_from(node).unwrap();
         bytes[0] = bytes[1].wrapping_mul(101);
         bytes[2] = disk.earlier;
@@ -282,7 +283,7 @@ impl Lab {
                     earlier: disk.earlier + 1,
                     ..Disk::default()
                 };
-                // A cluster without any disk does not exist.
+                // A cluster no longer exists once no disk belongs to it.
                 let disks = self.nodes.iter().filter_map(|node| node.disk.member);
                 let exist: BTreeSet<ClusterId> = disks.map(|(cluster, _)| cluster).collect();
                 self.settled.retain(|cluster| exist.contains(cluster));
@@ -747,7 +748,7 @@ fn a_node_that_has_met_one_member_remembers_that_the_cluster_has_more() {
     assert_eq!(lab.settled.len(), 1, "{:?}", lab.notes);
 }
 
-/// As when containers without volumes are made anew, one after the other.
+/// This happens when containers without volumes are recreated one after the other.
 #[test]
 fn a_node_forms_a_new_cluster_when_all_disks_of_the_one_that_it_has_met_were_replaced() {
     let late = Duration::from_secs(5);

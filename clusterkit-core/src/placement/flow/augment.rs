@@ -64,7 +64,8 @@ struct Round {
     by_label: Vec<Vec<(Label, Vec<u16>)>>,
     /// Whether a node is still listed in `by_label`; visited nodes are removed.
     listed: Vec<bool>,
-    /// The next pair of every node to look at. Earlier pairs are used up for this round.
+    /// For every node, the next entry of its pair list to examine. Earlier entries are used up for
+    /// this round.
     cursor: Vec<Cursor>,
     hub_cursor: usize,
     stack: Vec<Frame>,

@@ -1,7 +1,8 @@
 //! Fills open places along the cheapest paths: directly from a row to a node with room.
 //!
-//! Every placement here is an augmentation at distance 0. Nodes are dealt as shuffled tokens, one
-//! per replica that they have room for. Shuffling spreads the pairs of nodes that share partitions.
+//! Every placement here is an augmentation at distance 0. Each node gets one token per replica that
+//! it has room for, and the tokens are shuffled and dealt to the rows. Shuffling spreads the pairs
+//! of nodes that share partitions.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -11,7 +12,8 @@ use crate::placement::mix::mix;
 
 /// How many tokens of a zone are tried for a row.
 const LOOK_BACK: usize = 24;
-/// Up to this many zones, the zone with the most tokens is used first; above, a hashed rotation.
+/// With up to this many zones, the zone with the most tokens is used first. With more zones, they
+/// are tried in a rotation that starts at a hashed position.
 const FEW_ZONES: usize = 8;
 
 impl ReplicaFlow<'_> {

@@ -1,4 +1,5 @@
-//! Follows the hint: a node that returns gets its old partitions back where that costs nothing.
+//! Follows the placement hint (the home rows): a node that returns gets its old partitions back
+//! where that costs nothing.
 //!
 //! Both passes only choose among steps that other passes would take anyway: filling an open place
 //! (distance 0) and moving a replica off an overfull node (distance 1).
@@ -59,8 +60,9 @@ impl ReplicaFlow<'_> {
         }
     }
 
-    /// Returns the member that `to` replaces, and whether its quota must be lowered first. Prefers
-    /// members that are not in the home row, then replicas to primaries, then overfull nodes.
+    /// Returns the member that `to` replaces, and whether that member's quota must be lowered
+    /// first. Prefers members that are not in the home row, then plain replicas over primaries,
+    /// then overfull nodes.
     ///
     /// While the hub has too many units, a node at its quota counts as overfull, because its quota
     /// can be lowered.

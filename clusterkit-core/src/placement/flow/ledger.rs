@@ -1,4 +1,5 @@
-//! A running estimate of how many partitions each node is primary of, for ties only.
+//! A running estimate of how many partitions each node is primary of. It is used only to break
+//! ties.
 //!
 //! Moving replicas without regard to primaries would also cost the fewest copies. The ledger
 //! chooses among equally cheap moves one that takes along a primary that has to move anyway. The
@@ -11,8 +12,9 @@ use crate::placement::targets::Targets;
 
 /// Number of primaries per node, with the bounds.
 ///
-/// Beyond the changes that the bounds force, a known number of ceilings moves between nodes: at
-/// most `gives` nodes within their bounds give a primary away, at most `takes` nodes take one.
+/// Beyond the changes that the bounds force, a known number of ceilings (primaries above a node's
+/// floor) move between nodes: at most `gives` nodes that are within their bounds give a primary
+/// away, and at most `takes` nodes take one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ledger {
     count: Vec<u32>,

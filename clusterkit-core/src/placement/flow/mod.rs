@@ -1,17 +1,17 @@
 //! The replica flow: finds the rows within the targets that need the fewest copies.
 //!
 //! A minimum-cost flow over *rows* (one per free partition), *cells* (a row's share of a zone),
-//! *nodes* and the *hub*, which distributes the ceilings. It starts from the current rows, which
-//! violate bounds but cost nothing, and moves the violations (excess) along cheapest paths until
-//! there are none left:
+//! *nodes* and the *hub*, which decides which nodes hold the ceiling of their share. The flow
+//! starts from the current rows, which violate bounds but cost nothing, and moves the violations
+//! (excess) along cheapest paths until there are none left. The excess of each kind of vertex is:
 //!
 //! - row: units that are not placed yet, `factor - row_flow`; negative when the row is too long;
 //! - cell: `flow - used`, members still to be found in that zone; negative when there are too many;
-//! - node: `load - quota`; hub: the sum of all quotas against the number of replicas.
+//! - node: `load - quota`; hub: the sum of all quotas minus the number of replicas.
 //!
-//! Dropping a held replica costs 1, taking it back -1, everything else 0. Any node may join any
-//! row, but these arcs are not stored: a cell offers itself to all nodes of its zone at once
-//! (`search`).
+//! Dropping a held replica costs 1, taking it back costs -1, and everything else costs 0. Any node
+//! may join any row, but these arcs are not stored: a cell offers itself to all nodes of its zone
+//! at once (`search`).
 //!
 //! The order of the passes keeps every step a cheapest one: `fill` and `orphans` place at distance
 //! 0, `settle` assigns ceilings in one direction only, `shift` moves at distance 1, and `search`
@@ -19,7 +19,7 @@
 //! so the final flow has minimum cost; `certificate` turns that into prices.
 //!
 //! The primaries of the rows are chosen afterwards, in [`primary`](super::primary). Here they only
-//! decide ties (`ledger`).
+//! break ties (`ledger`).
 
 mod augment;
 mod fill;
@@ -44,7 +44,7 @@ use super::problem::Problem;
 use super::rows::{NO_NODE, Rows};
 use super::targets::Targets;
 
-/// Figures of the passes.
+/// Statistics of the passes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FlowStats {
     pub(super) direct: u32,
@@ -70,14 +70,14 @@ pub(super) struct ReplicaFlow<'a> {
     row_flow: Vec<u16>,
     /// The old primary of every row, [`NO_NODE`] if there is none that is still eligible.
     old_primary: Vec<u16>,
-    /// The places at which every node is a member.
+    /// The pair lists: for every node, the places at which it is a member.
     pairs: Lists,
     load: Vec<u32>,
     /// Replicas per node that the node did not hold before: giving one of them up costs nothing.
     fresh: Vec<u32>,
     /// Replicas that a node should hold. Invariant: within floor and ceiling.
     quota: Vec<u32>,
-    /// The sum of all quotas less the number of replicas.
+    /// The sum of all quotas minus the number of replicas.
     hub: i64,
     /// Nodes of every zone that may join any row, in order of rank. Absent nodes are not listed:
     /// they can only return to rows that dropped them.
@@ -106,7 +106,7 @@ impl<'a> ReplicaFlow<'a> {
         }
         let rows = problem.free.len();
         let layout = Layout::new(problem, targets);
-        // During a path a node can hold one replica more than its ceiling.
+        // While an augmenting path is applied, a node can hold one replica more than its ceiling.
         let rooms = layout.load.iter().zip(&targets.ceil);
         let rooms = rooms.map(|(&load, &ceil)| load.max(ceil) + 1);
         let mut flow = Self {
@@ -146,7 +146,7 @@ impl<'a> ReplicaFlow<'a> {
     /// Builds the pair lists, ascending: first plain replicas, then partitions the node is primary
     /// of.
     fn link_all(&mut self) {
-        // A present primary is at the first place of its row.
+        // A current primary is at the first place of its row.
         for row in (0..self.rows()).rev() {
             let node = self.old_primary[row];
             if node != NO_NODE {
@@ -197,7 +197,7 @@ impl<'a> ReplicaFlow<'a> {
             .filter(|&node| node != NO_NODE)
     }
 
-    /// Returns the figures of the passes.
+    /// Returns the statistics of the passes, and the budget.
     pub(super) const fn stats(&self) -> (FlowStats, Budget) {
         (self.stats, self.budget)
     }

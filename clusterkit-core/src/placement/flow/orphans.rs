@@ -2,7 +2,7 @@
 //!
 //! A bipartite matching with augmenting paths. It prefers surviving members to new nodes, and nodes
 //! below their share to nodes that may hold a ceiling. Matched new nodes are placed at once. That
-//! is a step like any other in [`fill`](super::fill), so the matching only decides ties.
+//! is a step like any other in [`fill`](super::fill), so the matching only breaks ties.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -12,7 +12,7 @@ use crate::placement::rows::NO_NODE;
 
 /// How many orphans may change their match so that one more is matched.
 const DEPTH_MAX: u32 = 6;
-/// The limit on the work for ties: per node, and a constant part.
+/// The limit on the work spent on breaking ties: a part per node, and a constant part.
 const WORK_PER_NODE: usize = 64;
 const WORK_LEAST: usize = 40_000;
 
@@ -27,7 +27,7 @@ struct Matching {
     /// How many orphans a node may be matched with, and how many it is matched with.
     lead_room: Vec<u32>,
     used: Vec<u32>,
-    /// How many copies for them a node may receive, and how many it has to receive.
+    /// How many replicas of orphans each node may receive, and how many it has to receive.
     place_room: Vec<u32>,
     fresh: Vec<u32>,
     /// Nodes with room that are tried although they are not members.
@@ -93,7 +93,7 @@ impl ReplicaFlow<'_> {
 }
 
 impl Matching {
-    /// Matches as many orphans as the present room for primaries allows.
+    /// Matches as many orphans as the current room for primaries allows.
     fn phase(&mut self, flow: &ReplicaFlow<'_>) {
         for orphan in 0..self.rows.len() {
             if self.matched[orphan].0 != NO_NODE {
@@ -139,7 +139,7 @@ impl Matching {
         self.at[node].push(orphan as u32);
     }
 
-    /// Finds a node for the orphan; other orphans may get another node for that.
+    /// Finds a node for the orphan. Other orphans may be rematched to make room for it.
     fn seek(&mut self, flow: &ReplicaFlow<'_>, orphan: usize, depth: u32) -> bool {
         let row = self.rows[orphan] as usize;
         let survivor = flow
@@ -180,7 +180,8 @@ impl Matching {
         })
     }
 
-    /// Gives the orphan the place of another orphan at `node`, for which it finds a new match.
+    /// Gives the orphan the place of another orphan at `node`, and finds a new match for that other
+    /// orphan.
     fn displace(
         &mut self,
         flow: &ReplicaFlow<'_>,

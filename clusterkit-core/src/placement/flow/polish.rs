@@ -13,8 +13,8 @@ use crate::placement::rows::NO_NODE;
 const TRIES: usize = 64;
 
 impl ReplicaFlow<'_> {
-    /// Exchanges members wherever a row dropped its primary without need: the node did not have too
-    /// many primaries.
+    /// Exchanges members wherever a row dropped its primary needlessly, that is, although the node
+    /// did not have too many primaries.
     pub(super) fn polish(&mut self, mut before: Ledger) {
         for row in 0..self.rows() {
             let old_primary = self.old_primary[row];

@@ -1,10 +1,11 @@
 //! Labels: the distance of every vertex from the nearest excess, or from any vertex for the prices.
 //!
-//! A bucket queue (Dial's algorithm; first in, first out; vertices enter again on improvement) over
-//! the residual network. Vertices are numbered: nodes first, then the hub, rows and cells. The arcs
-//! from a cell to every node of its zone are not stored. The first offer at a distance labels all
-//! nodes except the row's own members; only these few are looked at again when another row offers
-//! the same. The same method is used for "this row may open any zone that it does not use".
+//! A bucket queue (Dial's algorithm; first in, first out; a vertex is queued again when its label
+//! improves) over the residual network. Vertices are numbered: nodes first, then the hub, rows and
+//! cells. The arcs from a cell to every node of its zone are not stored. Instead, the cell *offers*
+//! a place to the whole zone. The first offer at a distance labels all nodes except the row's own
+//! members; only these few are examined again when another row makes the same offer. The same
+//! method is used for "this row may open any zone that it does not use".
 //!
 //! [`augment`](super::augment) uses the labels.
 
@@ -309,10 +310,10 @@ impl Search {
 
     /// Records a sink, and returns whether the search may end.
     ///
-    /// From the first sink on, only vertices matter that can lead to a sink at the same distance or
-    /// nearer. While no replica was dropped yet, labels are final when their vertex is scanned. The
-    /// search then ends as soon as the sinks found can take all units. A path that still lacks a
-    /// label is left to the next round.
+    /// Once a sink is found, the only vertices that matter are those that can lead to a sink at the
+    /// same distance or nearer. As long as no replica has been dropped, labels are final when their
+    /// vertex is scanned. The search then ends as soon as the sinks found can take all units. A
+    /// path that still lacks a label is left to the next round.
     fn sees(&mut self, label: Label, units: u64, deepest: i32) -> bool {
         let Some(seek) = self.seek.as_mut().filter(|_| units > 0) else {
             return false;

@@ -1,4 +1,4 @@
-//! Settles the hub: assigns ceilings to nodes provisionally.
+//! Settles the hub: decides provisionally which nodes hold the ceiling of their share.
 //!
 //! Quotas move along arcs that cost nothing, in one direction only. With both directions in one
 //! run, there could be a free path from a source to a sink. The exact search relies on the fact
@@ -46,7 +46,8 @@ impl ReplicaFlow<'_> {
             .collect();
         order.sort_unstable();
         let (mut sums, least, most) = self.zone_sums();
-        // First zones outside the range that zones can hold, then zones within it, then any zone.
+        // The first pass adjusts zones whose quota sum is outside their feasible range, the second
+        // pass adjusts zones within that range, and the third adjusts any zone.
         for pass in 0..3 {
             let mut moved = true;
             while moved {
@@ -90,8 +91,8 @@ impl ReplicaFlow<'_> {
         }
     }
 
-    /// Returns the quotas per zone, and the least and the most that a zone can hold given the
-    /// others.
+    /// Returns, for each zone, the sum of its quotas, and the minimum and the maximum that it can
+    /// hold given the bounds of the other zones.
     fn zone_sums(&self) -> (Vec<i64>, Vec<i64>, Vec<i64>) {
         let rows = self.rows() as i64;
         let total = rows * self.problem.factor as i64;

@@ -67,7 +67,7 @@ pub(in crate::placement) struct Assignment {
     quota: Vec<u32>,
     floor: Vec<u32>,
     ceil: Vec<u32>,
-    /// The sum of all quotas less the number of rows with candidates.
+    /// The sum of all quotas minus the number of rows with candidates.
     hub: i64,
     label: Vec<i64>,
     rounds: u32,
@@ -292,7 +292,8 @@ impl Assignment {
         }
     }
 
-    /// Returns the candidate with the most room, relative to its quota or absolute.
+    /// Returns the candidate with the most room. The room is measured relative to the candidate's
+    /// quota if `relative` is set, and in absolute terms otherwise.
     fn neediest(&self, row: usize, keys: &[u64], relative: bool) -> Option<usize> {
         self.candidates(row)
             .filter(|&at| {

@@ -18,9 +18,9 @@ use super::super::problem::by_id;
 use super::super::rows::{NO_NODE, Rows};
 use super::Assignment;
 
-/// Upper bounds are raised in steps of one part in this many of the fair share.
+/// Upper bounds are raised in steps of the fair share divided by this number.
 const LEVEL_STEP: u64 = 256;
-/// The highest level tried: 64 times the fair share. Beyond that, balance does not count.
+/// The highest level tried: 64 times the fair share. Beyond that, balance is ignored.
 const LEVEL_MAX: u64 = 64 * LEVEL_STEP;
 
 /// Replaces exactly the primaries that are not live, on unchanged rows.

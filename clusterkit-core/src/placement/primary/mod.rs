@@ -2,7 +2,7 @@
 //! nodes that hold the data already.
 //!
 //! This file lists the candidates of a row and their costs; [`assign`] finds the exact assignment.
-//! Rows and primaries are not optimised together, because that is not a flow.
+//! Rows and primaries are not optimised together, because the joint problem is not a flow problem.
 
 mod assign;
 mod failover;
@@ -17,7 +17,7 @@ use super::problem::Problem;
 use super::rows::{NO_NODE, Rows};
 use super::targets::Targets;
 
-/// Primaries in ranks, with prices and figures.
+/// The chosen primaries as ranks, with prices and statistics.
 #[derive(Debug)]
 pub(super) struct Primaries {
     /// The primary of every partition in ranks. [`NO_NODE`] if no member may be primary, or if the

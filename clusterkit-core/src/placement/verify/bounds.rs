@@ -217,8 +217,9 @@ pub(super) fn check_primaries(
     }
     let imbalance = i128::from(PRIMARY_VIOLATION_COST) * i128::from(violation);
     cost += imbalance;
-    // Giving a restarted node its own primaries back may take more changes than giving it any. All changes together
-    // cost less than one violation, so the bound still proves the balance.
+    // Giving a restarted node its own primaries back may take more changes than giving it arbitrary
+    // ones. All changes together cost less than one violation, so the bound still proves the
+    // balance.
     let input = rules.input;
     let is_home = !input.home.is_empty()
         && (0..rows.len()).all(|partition| {

@@ -45,9 +45,10 @@ pub struct Verified {
 }
 
 /// Checks that `placement` is valid and balanced for `input`, and that its certificate proves the
-/// fewest moves and, on its rows, the fewest primary changes. With [`PlacementInput::preferred`], primaries are not
-/// balanced by their number, and nothing is proven about them. Primaries that are all those of
-/// [`PlacementInput::home`] must be balanced, but may take more changes.
+/// fewest moves and, on its rows, the fewest primary changes. With [`PlacementInput::preferred`],
+/// primaries are not balanced by their number, and nothing is proven about them. If all primaries
+/// are the same as in [`PlacementInput::home`], they must be balanced, but may take more changes
+/// than the minimum.
 ///
 /// # Errors
 /// [`VerifyError`] naming the first rule that does not hold.

@@ -8,7 +8,7 @@ use super::VerifyError;
 use crate::placement::input::{Availability, PlacementInput};
 use crate::placement::rows::Rows;
 
-/// The least and the most of something.
+/// An inclusive range: the minimum and the maximum.
 pub(super) type Range = (u32, u32);
 
 /// The rules for one input. Vectors over nodes follow the positions of the input.
@@ -18,7 +18,7 @@ pub(super) struct Rules<'a> {
     pub(super) width: u32,
     /// The number of every eligible node's zone; zones are numbered by the order of their text.
     pub(super) zone: Vec<Option<usize>>,
-    /// The least and the most replicas of a partition per zone.
+    /// The minimum and the maximum number of replicas of a partition per zone.
     pub(super) zone_range: Vec<Range>,
     pub(super) free: u32,
     /// Replicas in frozen rows per node.

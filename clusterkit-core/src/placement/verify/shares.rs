@@ -2,7 +2,8 @@
 //!
 //! A level determines a node's share by one multiplication. The levels are correct when the shares
 //! add up, and when every zone with its own level differs from the common level as its bound
-//! demands: raised to its least, or lowered to its most. Fractions are exact.
+//! demands: its level is raised to reach its lower bound, or lowered to stay at its upper bound.
+//! Fractions are exact.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -11,8 +12,8 @@ use super::VerifyError;
 use super::rules::{Range, Rules};
 use crate::placement::outcome::Certificate;
 
-/// The largest term of a level that is accepted. Correct levels are far smaller, and no product
-/// with a term of this size overflows.
+/// The limit on the numerator and the denominator of a level. The terms of correct levels are far
+/// smaller, and no product with a term of this size overflows.
 const LEVEL_MAX: u128 = 1 << 56;
 
 /// Returns the range of loads every node may have in free partitions.

@@ -11,8 +11,9 @@ use crate::state::Partitions;
 
 /// The members of each partition at the time when a plan last ended while all nodes were up.
 ///
-/// It shares the records of that time, so saving the placement costs the same for a table of any size. Only
-/// the members count: two values with the same members are equal, and only the members are serialized.
+/// The value shares the partition records of that time, so saving the placement costs the same for
+/// a table of any size. Only the members matter: two values with the same members are equal, and
+/// only the members are serialized.
 #[derive(Clone, Default)]
 pub(in crate::state) struct Home(Partitions);
 
@@ -21,13 +22,15 @@ impl Home {
         Self(partitions.clone())
     }
 
-    /// Shares the current records where they have the same members, so that the earlier ones are freed.
+    /// Shares the current records where they have the same members, so that the earlier ones are
+    /// freed.
     pub(in crate::state) fn share_with(&mut self, partitions: &Partitions) {
         self.0
             .share_with(partitions, |a, b| a.members().eq(b.members()));
     }
 
-    /// Runs `edit`, which must not change any members. If `partitions` are this home, their records are not copied.
+    /// Runs `edit`, which must not change any members. If `partitions` share all their records with
+    /// this home, the sharing does not cause `edit` to copy any records.
     pub(in crate::state) fn edit(
         &mut self,
         partitions: &mut Partitions,

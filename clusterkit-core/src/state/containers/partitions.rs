@@ -1,8 +1,8 @@
 //! [`Partitions`]: the records of all partitions, stored in shared chunks.
 //!
-//! The state is cloned for every command, and a command changes few partitions. Clones share the chunks; a
-//! command copies only the chunks that it changes. Each chunk caches a summary of its records, so that a search
-//! skips the chunks that cannot match.
+//! The state is cloned for every command, and a command changes few partitions. Clones share the
+//! chunks; a command copies only the chunks that it changes. Each chunk caches a summary of its
+//! records, so that a search skips the chunks that cannot match.
 
 use alloc::sync::Arc;
 use alloc::vec;
@@ -16,8 +16,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::id::{Epoch, PartitionId};
 use crate::partition::{Partition, Stage};
 
-/// Number of records in a chunk, and of chunks in a group. A change copies one chunk, one group and one pointer
-/// for each group, so its cost hardly depends on the number of partitions.
+/// Number of records in a chunk, and of chunks in a group. A change copies one chunk, one group and
+/// one pointer for each group, so its cost hardly depends on the number of partitions.
 const WIDTH: usize = 64;
 
 /// The records of all partitions in order. Cloning shares them.
@@ -30,8 +30,8 @@ pub struct Partitions {
 type Group = Shared<Arc<Chunk>>;
 type Chunk = Shared<Partition>;
 
-/// Successive chunks or records that states share. Invariant: it has [`WIDTH`] items, the last one 1 to
-/// [`WIDTH`].
+/// Successive chunks or records that states share. Invariant: it has [`WIDTH`] items, except that
+/// the last chunk or group has 1 to [`WIDTH`].
 #[derive(Debug)]
 struct Shared<T> {
     items: Vec<T>,
@@ -40,7 +40,7 @@ struct Shared<T> {
     newest: AtomicU64,
 }
 
-/// What is true of at least one of some records.
+/// A summary of several records. A flag is set if it is true of at least one record.
 #[derive(Clone, Copy, Default)]
 struct Summary {
     flags: u8,
@@ -49,13 +49,13 @@ struct Summary {
 }
 
 const CACHED: u8 = 1;
-/// It has no primary, a member that is behind, or a stage other than stable.
+/// The partition has no primary, has a member that is behind, or has a stage other than stable.
 const UNSETTLED: u8 = 2;
-/// Its stage is not stable.
+/// The partition's stage is not stable.
 const MOVING: u8 = 4;
-/// It has members.
+/// The partition has members.
 const PLACED: u8 = 8;
-/// It has members, but no primary.
+/// The partition has members, but no primary.
 const UNAVAILABLE: u8 = 16;
 
 impl Summary {
@@ -173,8 +173,8 @@ impl Partitions {
         }
     }
 
-    /// Returns the unsettled partitions in order: those without a primary, with a member that is behind, or
-    /// with a stage other than stable.
+    /// Returns the unsettled partitions in order: those without a primary, with a member that is
+    /// behind, or with a stage other than stable.
     pub fn unsettled(&self) -> impl Iterator<Item = (PartitionId, &Partition)> {
         self.select(|summary| summary.has(UNSETTLED))
     }
@@ -201,7 +201,8 @@ impl Partitions {
             .any(|group| group.summary().has(UNAVAILABLE))
     }
 
-    /// Returns the records that pass `test`. It must also pass for every chunk and group that has such a record.
+    /// Returns the records whose summary passes `test`. `test` must also pass for every chunk and
+    /// group that contains such a record.
     fn select<F: Fn(Summary) -> bool + Copy>(
         &self,
         test: F,
@@ -214,7 +215,8 @@ impl Partitions {
         records.map(|(at, partition)| (PartitionId::from_index(at), partition))
     }
 
-    /// Replaces each chunk by that of `other` if `is_same` holds for all of their records.
+    /// Replaces each chunk with the corresponding chunk of `other` if `is_same` holds for all of
+    /// their records.
     pub(in crate::state) fn share_with(
         &mut self,
         other: &Self,
@@ -232,7 +234,8 @@ impl Partitions {
         }
     }
 
-    /// Returns in order the records that may differ from those in `before`, each with its record in `before`.
+    /// Returns in order the records that may differ from those in `before`, each with its record in
+    /// `before`.
     pub fn unshared<'a>(
         &'a self,
         before: &'a Self,
@@ -244,12 +247,14 @@ impl Partitions {
     }
 }
 
-/// Returns the items of the part number `part` with their own numbers.
+/// Returns the items of the chunk or group at index `part`, each with its index among all items of
+/// its level.
 fn number<T>(part: usize, items: &[T]) -> impl Iterator<Item = (usize, &T)> {
     (part * WIDTH..).zip(items)
 }
 
-/// Returns the items of the part number `part` that are not the same allocation in `before`, with their numbers.
+/// Returns the items of the part at index `part` that are not the same allocation in `before`, each
+/// with its index among all items of its level.
 fn unshared<'a, T>(
     part: usize,
     items: &'a [Arc<T>],

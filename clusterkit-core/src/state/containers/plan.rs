@@ -1,4 +1,5 @@
-//! [`Plan`]: the active plan as the state keeps it, so that completing a move does not copy the other target rows.
+//! [`Plan`]: the active plan as the state keeps it, so that completing a move does not copy the
+//! other target rows.
 //!
 //! Its public and stored form is [`ActivePlan`], which is built on demand.
 
@@ -18,7 +19,8 @@ use crate::state::ActivePlan;
 #[derive(Serialize, Deserialize)]
 #[serde(from = "ActivePlan", into = "ActivePlan")]
 pub(crate) struct Plan {
-    /// The fields that never change. It has no targets, and no partitions moved.
+    /// The fields that never change. This value has no targets, and its count of moved partitions
+    /// is zero.
     accepted: Arc<ActivePlan>,
     targets: SharedMap<PartitionId, Arc<[RaftId]>>,
     moved: u32,
@@ -46,7 +48,8 @@ impl Plan {
         self.public.get_or_init(|| Box::new(self.clone().into()))
     }
 
-    /// Removes the target row of `id`, if there is one. `is_reached` counts the partition as moved.
+    /// Removes the target row of `id`, if there is one. If `is_reached` is set, the partition is
+    /// counted as moved.
     pub(in crate::state) fn remove(&mut self, id: PartitionId, is_reached: bool) {
         if self.targets.remove(&id).is_some() {
             self.moved += u32::from(is_reached);

@@ -1,7 +1,8 @@
-//! Persistent collections: clones share their entries, and a change copies only one path of a B-tree.
+//! Persistent collections: clones share their entries, and a change copies only one path of a
+//! B-tree.
 //!
-//! The state is cloned for every batch of commands, so none of its large parts may be copied as a whole. Both types
-//! are serialized and printed like their counterparts in `alloc`.
+//! The state is cloned for every batch of commands, so none of its large parts may be copied as a
+//! whole. Both types are serialized and printed like their counterparts in `alloc`.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -13,18 +14,19 @@ use core::iter::successors;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The most entries in a leaf, and the most children of a branch.
+/// The maximum number of entries in a leaf, and of children of a branch.
 const WIDTH: usize = 32;
 
-/// An ordered map. A change clones some of its keys and values, so that should not allocate.
+/// An ordered map. A change clones some of its keys and values, so cloning them should not
+/// allocate.
 #[derive(Clone)]
 pub(crate) struct SharedMap<K, V> {
     root: Arc<Tree<K, V>>,
     len: usize,
 }
 
-/// A subtree. Invariant: only the root may be empty. Subtrees are never merged, so the height is logarithmic in the
-/// number of insertions.
+/// A subtree. Invariant: only the root may be empty. Subtrees are never merged, so the height is
+/// logarithmic in the number of insertions.
 #[derive(Clone)]
 enum Tree<K, V> {
     Leaf(Vec<(K, V)>),
@@ -54,7 +56,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         }
     }
 
-    /// Returns the value that `value` replaces.
+    /// Inserts an entry, and returns the value that `value` replaces.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let root = Arc::make_mut(&mut self.root);
         let replaced = root.insert(key, value);
@@ -70,7 +72,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        // Without the key, nothing is copied.
+        // If the key is absent, nothing is copied.
         self.get(key)?;
         let removed = Arc::make_mut(&mut self.root).remove(key);
         while let Tree::Branch(children) = &*self.root
@@ -88,7 +90,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         (0..self.len).map(move |_| entries.next().expect("invariant: `len` counts the entries"))
     }
 
-    /// Returns the entries in order, except the first ones, for which `is_skipped` is true.
+    /// Returns the entries in order, after skipping the leading entries for which `is_skipped` is
+    /// true.
     pub(crate) fn iter_after<F: Fn(&K) -> bool>(
         &self,
         is_skipped: F,

@@ -1,7 +1,8 @@
-//! Recovery from permanent quorum loss: the cluster continues in a new generation, from the state of one survivor.
+//! Recovery from permanent quorum loss: the cluster continues in a new generation, from the state
+//! of one survivor.
 //!
-//! The survivor may lack the last Raft entries, so the indexes and epochs that they may have used are skipped. A restore
-//! from a backup skips epochs for the same reason.
+//! The survivor may lack the last Raft entries, so the indexes and epochs that those entries may
+//! have used are skipped. A restore from a backup skips epochs for the same reason.
 
 use alloc::vec::Vec;
 
@@ -15,11 +16,12 @@ use crate::state::records::Segment;
 use crate::state::{ClusterState, Loss};
 use crate::time::UnixMillis;
 
-/// How far log indexes and epochs skip ahead. A cluster needs years to write so many entries.
+/// How far log indexes and epochs skip ahead. A cluster needs years to write this many entries.
 const LEAP: u64 = 1_000_000_000_000;
 
 impl ClusterState {
-    /// Returns the partitions whose in-sync replicas are all on nodes for which `survives` is false.
+    /// Returns the partitions whose in-sync replicas are all on nodes for which `survives` is
+    /// false.
     #[must_use]
     pub fn without_complete_copy(&self, survives: impl Fn(RaftId) -> bool) -> Vec<PartitionId> {
         let lost = self.partitions_by_id().filter(|(_, partition)| {
@@ -28,14 +30,15 @@ impl ClusterState {
         lost.map(|(id, _)| id).collect()
     }
 
-    /// Returns the Raft log index at which the current generation began, 0 for the first one. Members that joined
-    /// before it and are no longer in the state were abandoned.
+    /// Returns the Raft log index at which the current generation began, 0 for the first one.
+    /// Members that joined before it and are no longer in the state were abandoned.
     #[must_use]
     pub const fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Returns whether a recovery has removed the former member `node`. It records the loss of data at the same moment.
+    /// Returns whether a recovery has removed the former member `node`. A recovery is recognised by
+    /// the loss of data that it records at the same moment.
     pub(in crate::state) fn was_lost_with_quorum(&self, node: &Node) -> bool {
         let mut losses = self
             .partitions_by_id()
@@ -43,9 +46,11 @@ impl ClusterState {
         node.raft_id.0 < self.generation && losses.any(|loss| loss.at == node.status_since)
     }
 
-    /// Lets the epochs skip all that another cluster may have used since it had `above`.
+    /// Raises the epochs past all epochs that another cluster may have used since it was at the
+    /// epoch `above`.
     pub(in crate::state) fn raise_epochs(&mut self, above: Epoch, change: &mut Change) {
-        // With the time in microseconds, they also pass those of an earlier restore. They stay exact in JSON.
+        // Using the time in microseconds makes the epochs also exceed the epochs of an earlier
+        // restore. They are still small enough to be exact in JSON.
         let floor = above
             .0
             .saturating_add(1)
@@ -63,11 +68,11 @@ impl ClusterState {
         });
     }
 
-    /// Begins a new generation without the nodes `lost`. Returns the last log index that it uses. `last` is the last
-    /// one that this node knows.
+    /// Begins a new generation without the nodes `lost`. `last` is the last log index that this
+    /// node knows. Returns the last log index that the recovery uses.
     ///
-    /// Every partition gets a new epoch, because a lost entry may have given it to another primary. Event sequence
-    /// numbers skip ahead too, and hooks are notified about every partition again.
+    /// Every partition gets a new epoch, because a lost entry may have given it to another primary.
+    /// Event sequence numbers skip ahead too, and hooks are notified about every partition again.
     pub fn begin_generation(
         &mut self,
         lost: &[RaftId],
@@ -75,7 +80,8 @@ impl ClusterState {
         at: UnixMillis,
     ) -> LogIndex {
         if self.feature_level < FLOOR {
-            // The rules of lower levels record no losses. Nobody replays a recovery: its result is a snapshot.
+            // Raise the level first, because the rules of lower feature levels record no losses. No
+            // node replays a recovery: its result is a snapshot.
             let _ = self.apply(self.applied, &Command::RaiseLevel { level: FLOOR, at });
         }
         self.begin_segment(Segment::Skipped);
@@ -102,10 +108,11 @@ impl ClusterState {
             promotions: Vec::new(),
             at,
         };
-        // Does nothing for those that are down already.
+        // This does nothing for nodes that are already down.
         let _ = self.apply(index, &down);
         for node in lost {
-            // `Command::Remove` refuses to remove the last node that runs. This one starts afterwards.
+            // `Command::Remove` cannot be used: it refuses to remove the last running node, and the
+            // survivor starts only afterwards.
             let Some(node) = self.nodes.get(node).cloned() else {
                 continue;
             };

@@ -1,9 +1,10 @@
-//! Event retention: which events the state keeps, and how hooks catch up on events that it has dropped.
+//! Event retention: which events the state keeps, and how hooks catch up on events that it has
+//! dropped.
 //!
-//! One plan can change more partitions than the state has room for. So the state first drops the partition
-//! changes of old events and keeps only their number. A hook that missed them receives the current record of
-//! each changed partition instead. Events about nodes and the cluster cannot be replaced by a record, so they
-//! are kept longer.
+//! One plan can change more partitions than the state has room for. So the state first drops the
+//! partition changes of old events and keeps only their number. A hook that missed them receives
+//! the current record of each changed partition instead. Events about nodes and the cluster cannot
+//! be replaced by a record, so they are kept longer.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -19,14 +20,15 @@ use crate::state::ClusterState;
 use crate::state::change::{What, changed, release};
 use crate::state::placing::moves::what;
 
-/// The replacement for events after a cursor that were dropped, completely or without their changes.
+/// What replaces the events after a cursor that were dropped completely, or whose partition changes
+/// were dropped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Dropped {
     /// The newest dropped event. [`ClusterState::events_after`] returns all events after it.
     pub upto: EventSeq,
-    /// The partitions that have changed since the cursor, in order. [`ClusterState::present_changes`] returns
-    /// the current record of each.
+    /// The partitions that have changed since the cursor, in order.
+    /// [`ClusterState::present_changes`] returns the current record of each.
     pub partitions: Vec<PartitionId>,
     /// The kept events about nodes and the cluster after the cursor and up to `upto`, oldest first.
     pub others: Vec<Arc<Event>>,
@@ -35,8 +37,8 @@ pub struct Dropped {
 }
 
 impl ClusterState {
-    /// Returns the replacement for dropped events after `cursor`, or `None` if all events after it are
-    /// complete.
+    /// Returns the replacement for dropped events after `cursor`, or `None` if all events after it
+    /// are complete.
     #[must_use]
     pub fn dropped_after(&self, cursor: EventSeq) -> Option<Dropped> {
         let dropped = EventSeq(self.events.get(0)?.seq.0 - 1);
@@ -57,8 +59,9 @@ impl ClusterState {
         })
     }
 
-    /// Returns partition changes that describe the current record of `id`: first the nodes that serve the
-    /// partition, then the nodes that should delete their replica, then the nodes that should copy it.
+    /// Returns partition changes that describe the current record of `id`: first the nodes that
+    /// serve the partition, then the nodes that should delete their replica, then the nodes that
+    /// should copy it.
     ///
     /// A `Switched` change has [`StageId`] 0, because the record does not contain closed stages.
     #[must_use]
@@ -95,8 +98,8 @@ impl ClusterState {
         before.last().map_or(EventSeq(0), |event| event.seq)
     }
 
-    /// Returns an epoch after which no process restarted and no node was removed. If events are missing, the
-    /// epoch may be later than necessary.
+    /// Returns an epoch after which no process restarted and no node was removed. If events are
+    /// missing, the epoch may be later than necessary.
     pub(crate) fn last_replacement(&self) -> Epoch {
         let replaces = |event: &&Arc<Event>| match event.kind {
             EventKind::NodeRejoined { .. } => true,
@@ -112,8 +115,8 @@ impl ClusterState {
         last.max(lost).unwrap_or_default()
     }
 
-    /// Appends the new `events`. Above the limit, the partition changes of old events are dropped first, then
-    /// the events themselves.
+    /// Appends the new `events`. Above the limit, the partition changes of old events are dropped
+    /// first, then the events themselves.
     pub(in crate::state) fn keep_events(&mut self, events: Vec<Event>) {
         let limit = self.config.events_kept;
         for event in events {
@@ -132,12 +135,14 @@ impl ClusterState {
         }
     }
 
-    /// Tells whether the state keeps more partition changes than its limit, because the newest event has that many.
+    /// Tells whether the state keeps more partition changes than its limit, because the newest
+    /// event has that many.
     pub(crate) const fn exceeds_events_kept(&self) -> bool {
         self.changes_kept > self.config.events_kept
     }
 
-    /// Drops the partition changes of the oldest events until the limit holds, at most of the first `among` events.
+    /// Drops the partition changes of the oldest events until the limit holds. Only the first
+    /// `among` events are considered.
     pub(in crate::state) fn condense_events(&mut self, among: usize) {
         while self.exceeds_events_kept() {
             let oldest = self.events.get(0).map_or(0, |event| event.seq.0);
@@ -192,18 +197,20 @@ const fn is_about_partitions(event: &Event) -> bool {
     matches!(event.kind, EventKind::PartitionsChanged(_))
 }
 
-/// The event limit divided by this number is the limit for additional events about nodes and the cluster.
+/// The event limit divided by this number is the limit for additional events about nodes and the
+/// cluster.
 const OLDER_EVENTS_SHARE: u32 = 8;
 
-/// Returns the open tasks of `partition`: nodes that should delete their replica, and nodes that should copy.
+/// Returns the open tasks of `partition`: nodes that should delete their replica, and nodes that
+/// should copy.
 fn open_stages(partition: &Partition) -> Vec<(RaftId, What)> {
     let primary = partition.primary;
     let ask = |node, stage, id, role, reason| (node, what(stage, id, role, reason, primary));
     let mut open = Vec::new();
     match &partition.stage {
         Stage::Stable => {}
-        // The record does not tell whether a switch or a cancelled move opened the cleanup. The task is the
-        // same.
+        // The record does not tell whether a switch or a cancelled move opened the cleanup. The
+        // task is the same.
         Stage::Cleanup { id, leaving, .. } => open.extend(leaving.iter().map(|&node| {
             let stage = ChangeStage::Cleanup;
             let reason = ChangeReason::Rebalance;

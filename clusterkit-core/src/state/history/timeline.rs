@@ -1,7 +1,8 @@
-//! [`Timeline`]: where in the log each recent leadership has begun, like the timeline history of PostgreSQL.
+//! [`Timeline`]: the log index at which each recent leadership began, like the timeline history of
+//! PostgreSQL.
 //!
-//! If most nodes are restored from copies, they use log indexes, terms and epochs a second time. They elect a leader
-//! first, and the time of that election tells the two histories apart.
+//! If most nodes are restored from copies, they use log indexes, terms and epochs a second time.
+//! They elect a leader first, and the time of that election tells the two histories apart.
 
 use alloc::sync::Arc;
 
@@ -19,7 +20,8 @@ impl Timeline {
         self.0.is_empty()
     }
 
-    /// Returns whether a leadership begins at an index up to `end` for which `other` has another entry.
+    /// Returns whether one of this timeline's leaderships begins at an index, up to `end`, at which
+    /// `other` has a different entry.
     fn contradicts(&self, other: &Self, end: LogIndex) -> bool {
         let mut leaderships = self
             .0
@@ -34,8 +36,8 @@ impl Timeline {
 }
 
 impl ClusterState {
-    /// Returns whether this state, as far as it is `committed`, and `other` are known to have different entries at the
-    /// same index.
+    /// Returns whether this state and `other` are known to have different entries at the same log
+    /// index, up to the index `committed`.
     #[must_use]
     pub fn has_forked_from(&self, other: &Self, committed: LogIndex) -> bool {
         planted!(IgnoreFork => return false);
@@ -64,7 +66,7 @@ mod tests {
 
     const ALL: LogIndex = LogIndex(u64::MAX);
 
-    /// Returns `state` after ten entries of a leader that was elected `at`.
+    /// Returns `state` after ten entries of a leader that was elected at the time `at`.
     fn led(state: &ClusterState, at: u64) -> ClusterState {
         let mut next = state.clone();
         next.feature_level = ALARMS;

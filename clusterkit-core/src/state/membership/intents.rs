@@ -1,7 +1,7 @@
 //! Intents: handovers and restarts that an operator has declared.
 //!
-//! The node hands its primary roles over first. While a restart is expected, its replicas are not replaced.
-//! When the intent ends, the node gets primary roles back. No data moves.
+//! The node hands its primary roles over first. While a restart is expected, its replicas are not
+//! replaced. When the intent ends, the node gets primary roles back. No data moves.
 
 use alloc::vec::Vec;
 
@@ -28,15 +28,15 @@ impl ClusterState {
             .map(|(&node, &intended)| (node, intended))
     }
 
-    /// Returns the time until which `node` is expected back from an announced restart. Its replicas are not
-    /// replaced before that time.
+    /// Returns the time until which `node` is expected back from an announced restart. Its replicas
+    /// are not replaced before that time.
     #[must_use]
     pub fn expected_until(&self, node: RaftId) -> Option<UnixMillis> {
         self.intent(node).and_then(|intended| intended.until)
     }
 
-    /// Returns the partitions of which `node` is primary and for which no other in-sync member may become
-    /// primary.
+    /// Returns the partitions of which `node` is primary and for which no other in-sync member may
+    /// become primary.
     #[must_use]
     pub(crate) fn without_successor(&self, node: RaftId) -> Vec<PartitionId> {
         let owned = self

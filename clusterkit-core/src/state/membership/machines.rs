@@ -1,4 +1,5 @@
-//! The machines on which the nodes run, and the failure domains that follow from them and the zones.
+//! The machines on which the nodes run, and the failure domains that are derived from the machines
+//! and the zones.
 
 use alloc::sync::Arc;
 
@@ -13,8 +14,9 @@ impl ClusterState {
         self.application.machines.get(&node)
     }
 
-    /// Returns a function that gives the domain of a node, over which replicas and voters are spread. That is its zone, or its
-    /// machine if all nodes are in one zone. A node that names no machine is then taken to have one of its own.
+    /// Returns a function that gives the failure domain of a node. Replicas and voters are spread
+    /// over these domains. A node's domain is its zone, or its machine if all nodes are in one
+    /// zone. A node that names no machine is then assumed to have a machine of its own.
     pub fn failure_domains(&self) -> impl Fn(&Node) -> Arc<str> {
         let are_machines = !self.application.machines.is_empty()
             && self

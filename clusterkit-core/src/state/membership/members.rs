@@ -1,8 +1,9 @@
 //! Membership commands, and their effects on the partitions of the nodes.
 //!
-//! Two operations contain the rules. *Fail over* takes all primary roles from a node: an in-sync replica on
-//! another node is promoted, and the failed node's replicas are marked as behind. *Revive* brings a node back:
-//! it determines the state of each of its replicas and asks the node to catch up where writes are missing.
+//! Two operations contain the rules. *Fail over* takes all primary roles from a node: an in-sync
+//! replica on another node is promoted, and the failed node's replicas are marked as behind.
+//! *Revive* brings a node back: it determines the state of each of its replicas and asks the node
+//! to catch up where writes are missing.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -106,7 +107,8 @@ impl ClusterState {
         let mut after = (*before).clone();
         after.announce(spec.clone());
         if let Some(mut other) = moved {
-            // The two nodes have swapped addresses, or the other node will announce its new address soon.
+            // The two nodes have swapped addresses, or the other node will announce its new address
+            // soon.
             Arc::make_mut(&mut other).spec.address = Arc::clone(&before.address);
             change.published = true;
             self.nodes.insert(other.raft_id, other);
@@ -122,7 +124,8 @@ impl ClusterState {
             self.eligibility_changed(change);
         }
         if restarted && !was_down && self.feature_level >= LIVENESS {
-            // Before the stop ends, which tells a shutdown from a crash.
+            // The outage is recorded before the announced stop is cleared, because that record
+            // distinguishes a graceful shutdown from a crash.
             self.note_outage(raft_id, change);
         }
         if restarted {
@@ -138,7 +141,8 @@ impl ClusterState {
             // The node restarted before it was marked down. The new process holds no roles.
             self.fail_over(&[raft_id], &[], ChangeReason::Failover, change);
         }
-        // An announcement that arrives after the goodbye of the same process does not revive the node.
+        // An announcement that arrives after the goodbye of the same process does not revive the
+        // node.
         if restarted || (was_down && !self.has_said_goodbye(raft_id)) {
             self.revive(raft_id, &[], position, change);
         }
@@ -159,7 +163,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Counts every member as one of at least `level`. A member that returns with a lower level is then rejected.
+    /// Raises the recorded feature level of every member to at least `level`. A member that returns
+    /// with a lower level is then rejected.
     pub(in crate::state) fn raise_members_to(&mut self, level: u32, change: &mut Change) {
         for node in self.nodes.values_mut() {
             if node.feature_level < level {
@@ -286,8 +291,8 @@ impl ClusterState {
     pub(in crate::state) fn mark_up(&mut self, nodes: &[RaftId], change: &mut Change) {
         let mut back: Vec<&Arc<Node>> = Vec::new();
         for node in nodes.iter().filter_map(|&id| self.node(id)) {
-            // If a live node uses the same address, that node may have answered instead of this one. This node
-            // must announce itself again.
+            // If a live node uses the same address, that node may have answered instead of this
+            // one. This node must announce itself again.
             let taken = back.iter().any(|other| other.address == node.address)
                 || self
                     .refuse_taken_address(&node.address, Some(node.raft_id))
@@ -395,15 +400,16 @@ impl ClusterState {
         let was_empty = !self.holds_anything(raft_id);
         self.expel(&node, reason, change);
         if self.feature_level >= ALARMS && was_empty && self.plan.is_none() {
-            // The repair ended while the node was down.
+            // The repair finished while the node was down, so its placement has not been saved as
+            // the home yet.
             self.remember_home();
         }
         Ok(())
     }
 
-    /// Takes all primary roles from the nodes `gone` at once. If a partition has another live in-sync member,
-    /// the replicas on `gone` are marked as behind. Otherwise they stay in sync, because they are the last in-sync
-    /// replicas.
+    /// Takes all primary roles from the nodes `gone` at once. If a partition has another live
+    /// in-sync member, the replicas on `gone` are marked as behind. Otherwise they stay in sync,
+    /// because they are the last in-sync replicas.
     pub(super) fn fail_over(
         &mut self,
         gone: &[RaftId],
@@ -422,7 +428,7 @@ impl ClusterState {
             (node, absence)
         };
         let mut absences: BTreeMap<RaftId, Absence> = gone.iter().map(absence).collect_tree();
-        // The first promotion for a partition applies.
+        // If the list has several promotions for one partition, the first one applies.
         let promotions: BTreeMap<PartitionId, RaftId> =
             promotions.iter().rev().copied().collect_tree();
         for i in 0..self.partitions.len() {
@@ -481,9 +487,9 @@ impl ClusterState {
         Arc::make_mut(&mut self.absences).extend(absences);
     }
 
-    /// Marks a member up, determines the state of its replicas and asks it to catch up. The `NodeRejoined`
-    /// event is inserted at `position`, before the events that the return causes. The nodes `with` are marked
-    /// up by the same command.
+    /// Marks a member up, determines the state of its replicas and asks it to catch up. The
+    /// `NodeRejoined` event is inserted at `position`, before the events that the return causes.
+    /// The nodes `with` are marked up by the same command.
     fn revive(&mut self, raft_id: RaftId, with: &[RaftId], position: usize, change: &mut Change) {
         let Some(node) = self.node(raft_id) else {
             return;
@@ -530,7 +536,8 @@ impl ClusterState {
                 };
                 record(id, verdict);
             }
-            // This is usually the node itself, or another member if the node's store was lost.
+            // The successor is usually the returning node itself, or another member if the node's
+            // store was lost.
             if partition.primary.is_none()
                 && let Some(successor) = self.successor(&partition, &[], change.at)
             {
@@ -557,8 +564,8 @@ impl ClusterState {
         );
     }
 
-    /// Promotes the in-sync member `node` in a partition without a primary. Members that are down count as
-    /// behind from now on, except the nodes `with`, which the same command marks up.
+    /// Promotes the in-sync member `node` in a partition without a primary. Members that are down
+    /// count as behind from now on, except the nodes `with`, which the same command marks up.
     pub(in crate::state) fn take_over(
         &mut self,
         id: PartitionId,
@@ -635,8 +642,8 @@ impl ClusterState {
         self.node(node).ok_or(Rejected::UnknownNode { node })
     }
 
-    /// Returns the live member that had `address` before `node` announced it. The leader has reached `node`
-    /// at that address, so the other member must have moved.
+    /// Returns the live member that had `address` before `node` announced it. The leader has
+    /// reached `node` at that address, so the other member must have moved.
     fn previous_holder(
         &self,
         address: &Arc<str>,
@@ -765,7 +772,7 @@ pub(in crate::state) fn reopen_joining(
     change.emit_partition(id, partition, node, what);
 }
 
-/// Rejects a start count that is impossibly far ahead of the process `known`.
+/// Rejects an incarnation whose start count is impossibly far ahead of the incarnation `known`.
 fn refuse_too_far(spec: &NodeSpec, known: Incarnation) -> Result<(), Rejected> {
     if spec.incarnation.is_too_far_after(known) {
         return Err(Rejected::IncarnationTooFar {

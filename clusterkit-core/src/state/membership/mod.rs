@@ -1,4 +1,4 @@
-//! Who belongs to the cluster: joins, stops, removals, tokens and the machines of the nodes.
+//! Cluster membership: joins, stops, removals, tokens and the machines of the nodes.
 
 mod intents;
 mod machines;

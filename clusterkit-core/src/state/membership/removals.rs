@@ -58,7 +58,8 @@ impl ClusterState {
         };
         record.status_since = change.at;
         if self.feature_level >= ALARMS && reason == LeaveReason::Removed {
-            // It has not completed its leave, so its directory may have data that the cluster lacks.
+            // The node has not completed its leave, so its data directory may have data that the
+            // cluster lacks.
             record.drain = Drain::No;
         }
         if self.departed.len() == DEPARTED_KEPT {
@@ -69,8 +70,9 @@ impl ClusterState {
         change.published = true;
     }
 
-    /// Removes the failed `node` from the members of `id`. If the node had the last in-sync replica, a synced
-    /// joining node replaces it. Without such a node, the member with the newest data takes over.
+    /// Removes the failed `node` from the members of `id`. If the node had the last in-sync
+    /// replica, a synced joining node replaces it. Without such a node, the member with the newest
+    /// data takes over.
     fn remove_member(&mut self, id: PartitionId, node: RaftId, change: &mut Change) {
         let mut partition = self.partitions[id.index()].clone();
         let last = partition.is_in_sync(node) && partition.in_sync().all(|member| member == node);
@@ -95,17 +97,19 @@ impl ClusterState {
         }
         self.partitions[id.index()] = partition;
         if last && stand_in.is_none() {
-            // The joining nodes copy from the lost replica.
+            // The joining nodes were copying from the lost replica, so the move cannot finish.
             self.cancel_move(id, change);
         }
-        // The partition has fewer members than planned. Resetting the basis makes the leader plan again.
+        // The partition has fewer members than planned. Resetting the basis makes the leader plan
+        // again.
         self.plan_basis = 0;
         change.published = true;
     }
 
-    /// Fills the empty in-sync replica set of `partition` with its newest member, even if that one is down: a live
-    /// member with older data would overwrite it. Unless the member is an eligible replica, writes may be lost: all
-    /// others then count as diverged, and `PartitionLost` is emitted. Returns the member.
+    /// Fills the empty in-sync replica set of `partition` with the member that has the newest data,
+    /// even if that member is down: a live member with older data would overwrite the newer data.
+    /// Unless the member is an eligible replica, writes may be lost: all other members then count
+    /// as diverged, and `PartitionLost` is emitted. Returns the chosen member.
     pub(in crate::state) fn replace_last_in_sync(
         &self,
         id: PartitionId,
@@ -128,7 +132,8 @@ impl ClusterState {
                 behind.since,
             )
         };
-        // `behind` is in the order in which the members fell behind, and the last of equals is chosen.
+        // `behind` is in the order in which the members fell behind, and `max_by_key` returns the
+        // last of equally ranked members.
         let successor = partition.behind.iter().max_by_key(rank).copied();
         let node = successor.map(|successor| successor.node);
         partition.behind.retain(|behind| Some(behind.node) != node);
@@ -153,7 +158,8 @@ impl ClusterState {
         joining.map(|joining| joining.node)
     }
 
-    /// Emits `NodeLeft` for each of `nodes` in the order of joining, except for those that were never active.
+    /// Emits `NodeLeft` for each of `nodes` in the order of joining, except for those that were
+    /// never active.
     pub(super) fn emit_left(&self, nodes: &[(RaftId, LeaveReason)], change: &mut Change) {
         let nodes = nodes.iter().filter(|entry| !self.was_never_active(entry.0));
         let event = |&(node, reason): &(RaftId, LeaveReason)| {

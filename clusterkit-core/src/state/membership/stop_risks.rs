@@ -1,4 +1,5 @@
-//! The risks of stopping nodes together. Commands are rejected for them, and `adjust::may_stop` shows them to operators.
+//! The risks of stopping several nodes at once. A command that has such a risk is rejected, and
+//! `adjust::may_stop` shows the risks to operators.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -10,7 +11,8 @@ use crate::planted;
 use crate::state::ClusterState;
 use crate::state::replay::FINDINGS;
 
-/// Whether a replica on a full disk counts as one that can acknowledge writes. It does in `apply`, below feature level 11.
+/// Whether a replica on a full disk counts as able to acknowledge writes. Below feature level 11,
+/// `apply` counts such a replica.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FullDisks {
     Count,
@@ -27,8 +29,9 @@ impl FullDisks {
     }
 }
 
-/// Returns the partitions that would have no live in-sync replica without the nodes `stopped`, and those in which fewer
-/// than `min_in_sync` could acknowledge a write. The nodes `leaving` do not count either.
+/// Returns two lists: the partitions that would have no live in-sync replica without the nodes
+/// `stopped`, and the partitions in which fewer than `min_in_sync` replicas could acknowledge a
+/// write. The nodes `leaving` also count as stopped.
 pub(crate) fn copies_without(
     state: &ClusterState,
     stopped: &[RaftId],
@@ -48,7 +51,8 @@ pub(crate) fn copies_without(
         let able = || in_sync().filter(|node| !state.is_halted(*node, id));
         let stops_last_able =
             able().any(|node| stopped.contains(&node)) && !able().any(|node| stays(&node));
-        // A node with a full disk takes no write anyway, and may have to stop for a larger one.
+        // A node with a full disk accepts no writes anyway, and may have to be stopped to get a
+        // larger disk.
         let stops_writer = full_disks == FullDisks::DoNotCount
             && state
                 .writable_replicas(id)
@@ -67,7 +71,8 @@ pub(crate) fn copies_without(
     (lost, short)
 }
 
-/// Does what [`may_stop`](crate::adjust::may_stop) does, for members.
+/// Computes the result of [`may_stop`](crate::adjust::may_stop) for members that are given by their
+/// Raft ids.
 pub(crate) fn risks_of_stopping(
     state: &ClusterState,
     stopped: &[RaftId],
@@ -106,7 +111,8 @@ pub(crate) fn risks_of_stopping(
             live,
             needed,
         };
-        // Losing the quorum ranks after losing all replicas, and before under-replication, which is repaired.
+        // Losing the quorum ranks after losing all replicas, and before under-replication, which is
+        // repaired.
         let lost = |risk: &&StopRisk| matches!(risk, StopRisk::NoCopy { .. });
         let at = risks.iter().take_while(lost).count();
         risks.insert(at, risk);

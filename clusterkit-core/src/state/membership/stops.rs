@@ -1,8 +1,9 @@
 //! Graceful shutdowns: the nodes are expected back, and no data moves.
 //!
-//! A process first announces its stop and later says goodbye. Both records end when the next process of the
-//! node starts. Restarts announced by an operator are in `intents.rs`; [`crate::member::departure`] has the
-//! order of the steps. Decisions read stops and intents through the [`Departure`] of a node.
+//! A process first announces its stop and later says goodbye. Both records end when the next
+//! process of the node starts. Restarts announced by an operator are in `intents.rs`;
+//! [`crate::member::departure`] has the order of the steps. Decisions read stops and intents
+//! through the [`Departure`] of a node.
 
 use alloc::sync::Arc;
 
@@ -30,15 +31,15 @@ impl ClusterState {
         self.node(node).map(|node| self.departure(node))
     }
 
-    /// Tells whether the last process of `node` has announced its stop. The node is expected back and gets no
-    /// primaries until its next process starts.
+    /// Tells whether the last process of `node` has announced its stop. The node is expected back
+    /// and gets no primaries until its next process starts.
     #[must_use]
     pub fn is_stopping(&self, node: RaftId) -> bool {
         self.stops.contains_key(&node)
     }
 
-    /// Tells whether the last process of `node` has said goodbye and issues no more ownership tokens. Only the
-    /// next process can bring the node back.
+    /// Tells whether the last process of `node` has said goodbye and issues no more ownership
+    /// tokens. Only the next process can bring the node back.
     #[must_use]
     pub fn has_said_goodbye(&self, node: RaftId) -> bool {
         self.stops.get(&node) == Some(&true)
@@ -52,7 +53,7 @@ impl ClusterState {
             .is_some_and(|departure| !departure.may_be_primary())
     }
 
-    /// Tells whether `node` transfers the leadership whenever it has it.
+    /// Tells whether `node` transfers the leadership to another node whenever it is the leader.
     #[must_use]
     pub fn hands_over_leadership(&self, node: RaftId) -> bool {
         self.departure_of(node)

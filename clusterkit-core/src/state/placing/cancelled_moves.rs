@@ -1,5 +1,5 @@
-//! Operations that are cancelled or take long: failed moves, unacknowledged cleanups, cancelled plans,
-//! and the start times of drains.
+//! Operations that are cancelled or take long: failed moves, unacknowledged cleanups, cancelled
+//! plans, and the start times of drains.
 //!
 //! The leader decides in [`crate::coordinator`] when a deadline has passed.
 
@@ -14,7 +14,8 @@ use crate::state::change::Change;
 use crate::state::records::{CancelledMoves, DrainBegun};
 
 impl ClusterState {
-    /// Returns the consecutive cancelled moves of `partition`, `None` if its last move did not fail.
+    /// Returns the consecutive cancelled moves of `partition`, `None` if its last move did not
+    /// fail.
     #[must_use]
     pub fn cancelled_moves_of(&self, partition: PartitionId) -> Option<CancelledMoves> {
         self.cancelled_moves.get(&partition).copied()
@@ -33,8 +34,8 @@ impl ClusterState {
         self.drains.get(&node).copied()
     }
 
-    /// Counts a cancelled move of `id` as a failure of the partition, unless a joining node is down: then that
-    /// node caused it.
+    /// Counts a cancelled move of `id` as a failure of the partition, unless a joining node is
+    /// down: then that node caused it.
     pub(super) fn note_cancelled_move(&mut self, id: PartitionId, change: &Change) {
         let partition = &self.partitions[id.index()];
         if partition
@@ -51,8 +52,8 @@ impl ClusterState {
         }
     }
 
-    /// Closes cleanup stages without waiting for former members to delete their replicas, and ends handovers
-    /// without waiting for the work of the primary.
+    /// Closes cleanup stages without waiting for former members to delete their replicas, and ends
+    /// handovers without waiting for the work of the primary.
     pub(in crate::state) fn abandon(
         &mut self,
         stages: &[(PartitionId, StageId)],
@@ -91,7 +92,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Records the start of a drain if `on` is true and none is recorded; otherwise removes the record.
+    /// Records the start of a drain if `on` is true and none is recorded; otherwise removes the
+    /// record.
     pub(in crate::state) fn note_drain(&mut self, node: RaftId, on: bool, change: &Change) {
         if !on {
             self.drains.remove(&node);

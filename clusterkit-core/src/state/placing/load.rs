@@ -1,4 +1,5 @@
-//! What the state knows of balancing by load: the settings, the steps, and what keeps plans from undoing them.
+//! The replicated state of load balancing: the settings, the steps taken, and the records that keep
+//! later plans from undoing those steps.
 //!
 //! [`crate::load`] decides the steps.
 
@@ -33,24 +34,26 @@ impl ClusterState {
         self.load.balancing
     }
 
-    /// Returns whether an operator has set [`Self::balancing`]. Until then, it follows the options of the leader.
+    /// Returns whether an operator has set [`Self::balancing`]. Until then, the settings follow the
+    /// options of the leader.
     #[must_use]
     pub fn is_balancing_chosen(&self) -> bool {
         self.load.is_chosen
     }
 
-    /// Returns the last steps of the balancer and of operators, the newest first.
+    /// Returns the most recent steps taken by the balancer and by operators, the newest first.
     pub fn load_steps(&self) -> impl Iterator<Item = &TakenStep> {
         self.load.steps.iter().rev()
     }
 
-    /// Returns whether `node` gets new replicas only if no other node can take them.
+    /// Returns whether the disk of `node` is nearly full, so that it gets new replicas only if no
+    /// other node can take them.
     #[must_use]
     pub fn is_nearly_full(&self, node: RaftId) -> bool {
         self.load.nearly_full.binary_search(&node).is_ok()
     }
 
-    /// Returns the command that takes `steps`, which were decided on this state.
+    /// Returns the command that carries out `steps`, which were computed from this state.
     #[must_use]
     pub const fn load_plan(&self, steps: Vec<LoadStep>, at: UnixMillis) -> Command {
         Command::LoadPlan {
@@ -66,8 +69,8 @@ impl ClusterState {
         &self.load.preferred
     }
 
-    /// Returns the partitions that stay where an operator has put them. A partition that needs a repair, a drain or
-    /// another primary is not among them.
+    /// Returns the pinned partitions, which stay where an operator has put them. A partition that
+    /// needs a repair, a drain or another primary is not among them.
     pub(crate) fn pinned(&self, at: UnixMillis) -> impl Iterator<Item = PartitionId> + '_ {
         let takers = self.nodes().filter(|node| node.takes_data()).count();
         let width = takers.min(self.config.replication_factor as usize);
@@ -141,7 +144,8 @@ impl ClusterState {
         Ok(row)
     }
 
-    /// Returns whether a member of `row` could be its primary in a better zone.
+    /// Returns whether a member of `row` may be primary, and is in a better-ranked zone than the
+    /// row's primary.
     fn has_outranked_primary(&self, row: &[RaftId]) -> bool {
         let rank = |node: RaftId| self.zone_rank(node, self.planned_at);
         row.iter()
@@ -167,7 +171,8 @@ impl ClusterState {
                 .iter()
                 .map(|partition| partition.primary)
                 .collect();
-            // The primaries of a node that is away, and those that a plan has yet to hand over.
+            // The current primaries are not always the preferred ones: a node may be away, or a
+            // plan may have yet to hand a primary role over.
             for (preferred, mut row) in load.preferred.iter_mut().zip(self.home.rows()) {
                 *preferred = row.next().or(*preferred);
             }
@@ -209,7 +214,7 @@ impl ClusterState {
         } else {
             PlanTrigger::Rebalance
         };
-        // It changes only some rows, so it replaces no plan that is due.
+        // A load plan changes only some rows, so it must not replace a full plan that is due.
         let due = (self.planned_at, self.primaries_outdated);
         let (base, eligibility_changed_at) = base;
         let origin = PlanOrigin {
@@ -246,7 +251,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Makes the primaries of a plan the preferred ones, except where they stand in for a node that may return.
+    /// Makes the primaries of a plan the preferred ones, except where they stand in for a node that
+    /// may return.
     pub(super) fn prefer_primaries(
         &mut self,
         targets: &[(PartitionId, Vec<RaftId>)],

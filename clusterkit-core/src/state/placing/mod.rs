@@ -1,4 +1,4 @@
-//! Changes of the placement: plans, their moves, and what pauses, redirects or cancels them.
+//! Placement changes: plans and their moves, and how they are paused, retargeted or cancelled.
 
 mod cancelled_moves;
 mod load;

@@ -1,8 +1,9 @@
 //! Partition moves: plan, start, synced, switch, cleanup, and cancelling.
 //!
-//! The order of the steps is guaranteed. A joining node copies while the current members serve. It becomes a
-//! member by a switch, which requires that the node is in sync. Former members release their replicas after
-//! the switch. A move raises the epoch of the partition only if it changes the primary.
+//! The order of the steps is guaranteed. A joining node copies while the current members serve. It
+//! becomes a member by a switch, which requires that the node is in sync. Former members release
+//! their replicas after the switch. A move raises the epoch of the partition only if it changes the
+//! primary.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -25,7 +26,8 @@ use crate::state::membership::members::mark_behind;
 use crate::state::replay::ALARMS;
 use crate::state::{Absence, ActivePlan, ClusterState, Plan};
 
-/// The state for which a plan was computed, and what caused it: the fields of `Command::Plan` beside its targets.
+/// The state for which a plan was computed, and the plan's cause: the fields of `Command::Plan`
+/// other than its targets.
 #[derive(Clone, Copy)]
 pub(in crate::state) struct PlanOrigin {
     pub(in crate::state) base: Epoch,
@@ -157,9 +159,9 @@ impl ClusterState {
         })
     }
 
-    /// Gives a partition its first members. There is no data to copy. Members that are down catch up when they
-    /// return. Members that still delete an earlier replica catch up afterwards: otherwise they would delete new
-    /// writes, too.
+    /// Gives a partition its first members. There is no data to copy. Members that are down catch
+    /// up when they return. Members that are still deleting an earlier replica catch up afterwards,
+    /// because they would otherwise delete new writes too.
     fn place_first(
         &mut self,
         id: PartitionId,
@@ -273,7 +275,8 @@ impl ClusterState {
         if migration.joining.is_empty() {
             let primary = self.primary_after(id, row, &[]);
             if primary == partition.primary && same_members(partition, row) {
-                // The move would only change the primary, and the preferred primary cannot be promoted yet.
+                // The move would only change the primary, and the preferred primary cannot be
+                // promoted yet.
                 self.drop_target(id);
                 self.primaries_outdated = true;
             } else {
@@ -319,9 +322,9 @@ impl ClusterState {
         self.complete_plan_if_done(change);
     }
 
-    /// Tells whether the running move of `id` can switch: every joining node is live and in sync, and
-    /// afterwards the partition has as many live in-sync replicas as before, or as the target has nodes. While
-    /// the primary finishes its in-flight work, the move waits.
+    /// Tells whether the running move of `id` can switch: every joining node is live and in sync,
+    /// and after the switch the partition has as many live in-sync replicas as before, or one for
+    /// each node of the target. While the primary finishes its in-flight work, the move waits.
     #[must_use]
     pub fn can_switch(&self, id: PartitionId) -> bool {
         self.handover(id).is_none()
@@ -334,7 +337,8 @@ impl ClusterState {
                 })
     }
 
-    /// Tells whether all transfers of `migration` are complete, and the switch keeps enough replicas.
+    /// Tells whether all transfers of `migration` are complete, and the switch keeps enough
+    /// replicas.
     pub(in crate::state) fn is_complete(&self, id: PartitionId, migration: &Migration) -> bool {
         let ready = |joining: &Joining| {
             planted!(SwitchBeforeSynced => return self.is_live(joining.node));
@@ -345,8 +349,8 @@ impl ClusterState {
         joining.iter().all(ready) && self.keeps_copies(id, target, joining)
     }
 
-    /// Tells whether a switch to `target` keeps the current number of live in-sync replicas, or at least as many
-    /// as `target` has nodes, and one that has not halted.
+    /// Tells whether a switch to `target` keeps enough live in-sync replicas: the current number,
+    /// or one for each node of `target`. The switch must also keep a replica that has not halted.
     pub(in crate::state) fn keeps_copies(
         &self,
         id: PartitionId,
@@ -372,8 +376,9 @@ impl ClusterState {
         })
     }
 
-    /// Returns the primary after the switch: the preferred primary, otherwise the current one, otherwise another
-    /// live in-sync member. Halted replicas and nodes that should not be primary are chosen last.
+    /// Returns the primary after the switch: the preferred primary, otherwise the current one,
+    /// otherwise another live in-sync member. Halted replicas and nodes that should not be primary
+    /// are chosen last.
     pub(in crate::state) fn primary_after(
         &self,
         id: PartitionId,
@@ -395,8 +400,8 @@ impl ClusterState {
             .min_by_key(|&node| rank(node))
     }
 
-    /// Switches the partition to the target members. If that changes the primary, the current one finishes its
-    /// in-flight work first.
+    /// Switches the partition to the target members. If that changes the primary, the current one
+    /// finishes its in-flight work first.
     fn complete_move(&mut self, id: PartitionId, migration: &Migration, change: &mut Change) {
         let partition = &self.partitions[id.index()];
         let next = self.primary_after(id, &migration.target, &migration.joining);
@@ -446,7 +451,8 @@ impl ClusterState {
         partition
             .behind
             .retain(|behind| migration.target.contains(&behind.node));
-        // While a partition has no primary, members that are down count as in sync. This ends with the switch.
+        // While a partition has no primary, members that are down count as in sync. This ends with
+        // the switch.
         let absent: Vec<RaftId> = partition
             .members()
             .filter(|&node| !self.is_live(node))
@@ -508,8 +514,9 @@ impl ClusterState {
         self.count_moved(id);
     }
 
-    /// Returns the epoch of `id` after a move has changed only its followers. The ownership continues, and with it the
-    /// primary's requests, streams and jobs. Late messages about the move are rejected by their stage.
+    /// Returns the epoch of `id` after a move that has changed only its followers. The primary
+    /// keeps its ownership, so its requests, streams and jobs continue. Late messages about the
+    /// move are rejected because of their stage id.
     pub(super) fn epoch_with_same_primary(&self, id: PartitionId, change: &Change) -> Epoch {
         planted!(MoveFailsGuard => return change.next);
         if self.feature_level >= ALARMS {
@@ -545,8 +552,8 @@ impl ClusterState {
         }
     }
 
-    /// Removes the row of `id` from the active plan and requests a new plan, because the move to `target` was
-    /// cancelled. Does nothing if the plan has another row for `id`.
+    /// Removes the row of `id` from the active plan and requests a new plan, because the move to
+    /// `target` was cancelled. Does nothing if the plan has another row for `id`.
     pub(super) fn plan_again(&mut self, id: PartitionId, target: &[RaftId]) {
         if self.target(id).is_none_or(|row| **row == *target) {
             self.drop_target(id);
@@ -597,8 +604,8 @@ impl ClusterState {
         }
     }
 
-    /// Requests a new plan if the active plan gives a new replica to `node`, which has gone down. Another node
-    /// can take that replica.
+    /// Requests a new plan if the active plan gives a new replica to `node`, which has gone down.
+    /// Another node can take that replica.
     pub(in crate::state) fn plan_without(&mut self, node: RaftId) {
         let Some(plan) = &self.plan else { return };
         let mut rows = plan.targets().iter();
@@ -608,8 +615,8 @@ impl ClusterState {
         }
     }
 
-    /// Requests a new plan for a node that has returned. Plans that were made during its absence gave it no
-    /// primaries and no new replicas.
+    /// Requests a new plan for a node that has returned. Plans that were made during its absence
+    /// gave it no primaries and no new replicas.
     pub(in crate::state) fn plan_with(&mut self, absence: Option<&Absence>) {
         self.primaries_outdated |= absence.is_some();
         if absence.is_some_and(|absence| absence.passed_over) {
@@ -617,9 +624,9 @@ impl ClusterState {
         }
     }
 
-    /// Tells whether the move of `id` to `row` can start: the partition is stable and has a primary, and all
-    /// joining nodes are live. A move without joining nodes switches immediately, so it must also keep enough
-    /// in-sync replicas.
+    /// Tells whether the move of `id` to `row` can start: the partition is stable and has a
+    /// primary, and all joining nodes are live. A move without joining nodes switches immediately,
+    /// so it must also keep enough in-sync replicas.
     #[must_use]
     pub fn can_start_move(&self, id: PartitionId, row: &[RaftId]) -> bool {
         let Some(partition) = self.partition(id) else {
@@ -686,8 +693,9 @@ impl ClusterState {
         self.remember_home();
     }
 
-    /// Saves the current placement as the home of all nodes, if all nodes are up. A placement that a repair
-    /// made while a node was down is not saved, nor are the primaries that stand in for a restarting node.
+    /// Saves the current placement as the home of all nodes, if all nodes are up. A placement that
+    /// a repair made while a node was down is not saved, and neither is a placement whose primaries
+    /// stand in for a restarting node.
     pub(in crate::state) fn remember_home(&mut self) {
         let has_stand_ins = self.feature_level >= ALARMS
             && (self.primaries_outdated || self.is_any_handing_over())
@@ -711,7 +719,8 @@ fn emit_completed(plan: &Plan, change: &mut Change) {
     }));
 }
 
-/// Asks the nodes `leaving` to release their replicas, and opens the cleanup stage that waits for them.
+/// Asks the nodes `leaving` to release their replicas, and opens the cleanup stage that waits for
+/// them.
 fn open_cleanup(
     id: PartitionId,
     partition: &mut Partition,
@@ -731,7 +740,8 @@ fn open_cleanup(
     }
 }
 
-/// Tells whether `partition` has the members and the primary of `row`. The order of replicas is ignored.
+/// Tells whether `partition` has the members and the primary of `row`. The order of replicas is
+/// ignored.
 fn reaches(partition: &Partition, row: &[RaftId]) -> bool {
     !matches!(partition.stage, Stage::Syncing(_))
         && partition.primary.as_ref() == row.first()

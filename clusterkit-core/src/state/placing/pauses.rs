@@ -1,8 +1,10 @@
-//! Paused work: which kind of work a move belongs to, and which partitions stay because of a pause.
+//! Paused work: which kind of work a move belongs to, and which partitions do not move because of a
+//! pause.
 //!
-//! A partition moves as a whole, so a move belongs to its most urgent kind of work. Paused partitions are
-//! left out of new plans, and their moves in the active plan do not start. After a resume the leader makes
-//! a new plan. Invariant: pausing starts no moves, and moves that already run continue.
+//! A partition moves as a whole, so a move belongs to its most urgent kind of work. Paused
+//! partitions are left out of new plans, and their moves in the active plan do not start. After a
+//! resume the leader makes a new plan. Invariant: pausing starts no moves, and moves that already
+//! run continue.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -36,8 +38,8 @@ impl ClusterState {
         self.pause(work).is_some()
     }
 
-    /// Returns for each partition, in order, the kind of work that a move of it would be. Returns `None` for
-    /// partitions without members, because their first placement is not a move.
+    /// Returns for each partition, in order, the kind of work that a move of it would be. Returns
+    /// `None` for partitions without members, because their first placement is not a move.
     pub fn work(&self) -> impl Iterator<Item = Option<Work>> + '_ {
         let takers = self.nodes.values().filter(|node| node.takes_data()).count();
         let wanted = takers.min(self.config.replication_factor as usize);
@@ -86,8 +88,8 @@ impl ClusterState {
         !self.is_paused(Work::Balance) || self.work().any(wanted)
     }
 
-    /// Tells whether `node` counts as taking data in [`Self::plan_basis`]. While drains are paused, a draining
-    /// node still counts, so that its drain causes no new plan.
+    /// Tells whether `node` counts as taking data in [`Self::plan_basis`]. While drains are paused,
+    /// a draining node still counts, so that its drain causes no new plan.
     pub(in crate::state) fn counts(&self, node: &Node) -> bool {
         node.takes_data() || (self.is_paused(Work::Drain) && node.would_take_data())
     }

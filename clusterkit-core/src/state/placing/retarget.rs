@@ -1,7 +1,8 @@
-//! Changes the target of a running move: transfers that the new target needs continue, others are cancelled.
+//! Changes the target of a running move: transfers that the new target needs continue, others are
+//! cancelled.
 //!
-//! No data is copied twice. If the new target needs further replicas, the current members stay until this move
-//! ends. A later move creates the missing replicas, within the concurrency limits.
+//! No data is copied twice. If the new target needs further replicas, the current members stay
+//! until this move ends. A later move creates the missing replicas, within the concurrency limits.
 
 use alloc::vec::Vec;
 
@@ -14,8 +15,9 @@ use crate::state::ClusterState;
 use crate::state::change::Change;
 
 impl ClusterState {
-    /// Changes the running move of `id`, if any, to the target `row`. Transfers to nodes in `row` continue under
-    /// their stages, the others are cancelled. If no transfer continues, the move ends.
+    /// Changes the running move of `id`, if any, to the target `row`. Transfers to nodes in `row`
+    /// continue under their stages, the others are cancelled. If no transfer continues, the move
+    /// ends.
     pub(in crate::state) fn retarget(
         &mut self,
         id: PartitionId,
@@ -71,8 +73,8 @@ impl ClusterState {
         self.partitions[id.index()] = partition;
     }
 
-    /// Cancels the transfers to joining nodes that are down, and continues the running move of `id` with the
-    /// others. Cancels the whole move if all joining nodes are live or none is.
+    /// Cancels the transfers to joining nodes that are down, and continues the running move of `id`
+    /// with the others. Cancels the whole move if all joining nodes are live or none is.
     pub(in crate::state) fn cut_short(&mut self, id: PartitionId, change: &mut Change) {
         let Stage::Syncing(migration) = &self.partitions[id.index()].stage else {
             return;
@@ -88,8 +90,8 @@ impl ClusterState {
         self.plan_again(id, &target);
     }
 
-    /// Returns the row nearest to `row` that needs no transfers except those to `joining`. For each missing replica a
-    /// current member stays, preferably the primary.
+    /// Returns the row nearest to `row` that needs no transfers except those to `joining`. For each
+    /// missing replica a current member stays, preferably the primary.
     fn within_reach(
         &self,
         partition: &Partition,

@@ -1,4 +1,5 @@
-//! The reports with which a joining node, or a member that was behind, ends its copy. `moves.rs` then switches a move.
+//! The reports that a joining node, or a member that was behind, has finished copying a partition.
+//! `moves.rs` then switches the move.
 
 use super::moves::what;
 use crate::event::{ChangeReason, ChangeStage, Role};
@@ -48,14 +49,16 @@ impl ClusterState {
                     primary,
                 );
                 change.emit_partition(id, partition, node, what);
-                // A slow replica that is spare stays behind, so the topology does not change.
+                // A slow replica that the partition can spare stays outside the ISR, so the
+                // topology does not change.
                 let stays_behind = self.leave_isr_if_bypassed(id, node, change);
                 change.published |= !stays_behind;
             }
         }
     }
 
-    /// Applies reports about replicas that a primary has admitted: see [`crate::command::Command::Admitted`].
+    /// Applies reports about replicas that a primary has admitted: see
+    /// [`crate::command::Command::Admitted`].
     pub(in crate::state) fn admitted(
         &mut self,
         node: RaftId,
@@ -76,7 +79,8 @@ impl ClusterState {
             let is_repeated = self.feature_level >= ALARMS
                 && open.is_some_and(|partition| partition.has_synced(node, stage));
             if self.is_live(node) && !is_repeated {
-                // The current primary knows this replica only if the report was applied before its epoch.
+                // The current primary knows of the admission only if the report was applied before
+                // its epoch began, so the node must sync again.
                 let partition = self.partitions[id.index()].clone();
                 self.copy_again(id, partition, node, change);
             }

@@ -1,8 +1,9 @@
 //! Which nodes should be primaries, based on their health reports and on how often they went down.
 //!
-//! Neither criterion moves data. If a node reports itself as unhealthy, in-sync replicas on other nodes are
-//! promoted in its place. A node that goes down often (*flaps*) has a longer repair delay, is promoted last,
-//! and gets a smaller share of the primaries until its outages are forgotten.
+//! Neither criterion moves data. If a node reports itself as unhealthy, in-sync replicas on other
+//! nodes are promoted in its place. A node that goes down often (*flaps*) has a longer repair
+//! delay, is promoted last, and gets a smaller share of the primaries until its outages are
+//! forgotten.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -20,7 +21,8 @@ use crate::state::records::Outages;
 use crate::state::replay::{DISK_FULL_FIELD, LINKS_RECORDED, UNHEALTHY_EVENTS, names_full_disk};
 use crate::time::UnixMillis;
 
-/// Maximum number of times that the repair delay of a flapping node is doubled: up to 8 times the delay.
+/// Maximum number of times that the repair delay of a flapping node is doubled: up to 8 times the
+/// delay.
 const DOUBLINGS_MAX: u32 = 3;
 
 impl ClusterState {
@@ -40,13 +42,15 @@ impl ClusterState {
         })
     }
 
-    /// Returns the replicas of `id` that can acknowledge a write. "May fail", `may_stop` and `prestop` all count these.
+    /// Returns the replicas of `id` that can acknowledge a write. The status figure "may fail",
+    /// `may_stop` and `prestop` all count these replicas.
     pub(crate) fn writable_replicas(&self, id: PartitionId) -> impl Iterator<Item = RaftId> {
         self.available_replicas(id)
             .filter(|node| !self.is_disk_full(*node))
     }
 
-    /// Returns how many in-sync replicas of `partition` have reported a full disk, and how many have not.
+    /// Returns how many in-sync replicas of `partition` have reported a full disk, and how many
+    /// have not.
     #[must_use]
     pub fn full_replicas(&self, partition: PartitionId) -> (u32, u32) {
         let in_sync = self.partition(partition).into_iter();
@@ -67,9 +71,9 @@ impl ClusterState {
         self.outages.get(&node).copied()
     }
 
-    /// Returns how long `node` may stay down before its replicas are rebuilt on other nodes: the configured
-    /// delay, doubled for each remembered outage after the first, up to 8 times the delay. Zero for a node that is
-    /// ephemeral or leaving.
+    /// Returns how long `node` may stay down before its replicas are rebuilt on other nodes: the
+    /// configured delay, doubled for each remembered outage after the first, up to 8 times the
+    /// delay. Zero for a node that is ephemeral or leaving.
     #[must_use]
     pub fn repair_delay(&self, node: &Node) -> Duration {
         if !self.departure(node).has_repair_delay() {
@@ -82,8 +86,8 @@ impl ClusterState {
         delay.saturating_mul(1 << outages.saturating_sub(1).min(DOUBLINGS_MAX))
     }
 
-    /// Returns how many times a plan made at `at` halves the share of primaries of `node`: once for each
-    /// remembered outage after the first, up to 3 times.
+    /// Returns how many times a plan made at `at` halves the share of primaries of `node`: once for
+    /// each remembered outage after the first, up to 3 times.
     #[must_use]
     pub fn primary_share_halvings(&self, node: RaftId, at: UnixMillis) -> u8 {
         let outages = self
@@ -99,12 +103,12 @@ impl ClusterState {
         self.planned_at
     }
 
-    /// Returns the earliest time at which a flapping live node should get its full share of primaries back.
-    /// The leader makes a new plan at that time. Returns `None` if the last plan reduced the share of no live
-    /// node.
+    /// Returns the earliest time at which a flapping live node should get its full share of
+    /// primaries back. The leader makes a new plan at that time. Returns `None` if the last plan
+    /// reduced the share of no live node.
     ///
-    /// Outages that are forgotten earlier cause no plan of their own, so that the node gets its share back in
-    /// one step. A plan made for another reason considers them.
+    /// Outages that are forgotten earlier cause no plan of their own, so that the node gets its
+    /// share back in one step. A plan made for another reason considers them.
     #[must_use]
     pub fn full_share_at(&self) -> Option<UnixMillis> {
         let heeded = self.outages.iter().filter(|&(&node, _)| {
@@ -113,22 +117,24 @@ impl ClusterState {
         heeded.map(|(_, outages)| outages.over_at()).min()
     }
 
-    /// Tells whether `node` may become primary: it is live, healthy and not slow, its process is not stopping, and no
-    /// operator has declared a handover or restart.
+    /// Tells whether `node` may become primary: it is live, healthy and not slow, its process is
+    /// not stopping, and no operator has declared a handover or restart.
     #[must_use]
     pub fn may_be_primary(&self, node: RaftId) -> bool {
         self.may_stand_in(node) && !self.is_slow(node)
     }
 
-    /// Tells whether `node` may relieve a primary that cannot stay. A slow node is better than none.
+    /// Tells whether `node` may take over from a primary that must give up its role. A slow node
+    /// qualifies, because a slow primary is better than none.
     pub(in crate::state) fn may_stand_in(&self, node: RaftId) -> bool {
         self.is_live(node)
             && !self.unhealthy.contains_key(&node)
             && !self.hands_over_primaries(node)
     }
 
-    /// Returns a rank for choosing a primary at `now`; lower is better. Unhealthy nodes are chosen last, before
-    /// them nodes that stop soon, then a slow one, those in worse zones, and then flapping nodes.
+    /// Returns a rank for choosing a primary at `now`; lower is better. Unhealthy nodes rank worst,
+    /// followed by nodes that are about to stop, a slow node, nodes in less preferred zones, and
+    /// flapping nodes.
     pub(in crate::state) fn reluctance(
         &self,
         node: RaftId,
@@ -147,8 +153,8 @@ impl ClusterState {
         )
     }
 
-    /// Records that `change` changes which nodes may become primary. The leader then makes a new plan, and
-    /// plans computed before this command are rejected.
+    /// Records that `change` changes which nodes may become primary. The leader then makes a new
+    /// plan, and plans computed before this command are rejected.
     pub(in crate::state) const fn eligibility_changed(&mut self, change: &Change) {
         self.primaries_outdated = true;
         self.eligibility_changed_at = change.index;
@@ -231,8 +237,9 @@ impl ClusterState {
         })
     }
 
-    /// Promotes other members in place of the primary `node`. With `waits`, it finishes its in-flight work first.
-    /// Partitions without another in-sync member that may become primary stay as they are.
+    /// Promotes other members in place of the primary `node`. If `waits` is true, the primary
+    /// finishes its in-flight work first. Partitions without another in-sync member that may become
+    /// primary stay as they are.
     pub(in crate::state) fn hand_over(
         &mut self,
         node: RaftId,
@@ -258,8 +265,8 @@ impl ClusterState {
         self.complete_plan_if_done(change);
     }
 
-    /// Returns the member that takes over from the primary of `id`, if that may not be primary any more: the one in
-    /// `promotions`, otherwise the best.
+    /// Returns the member that takes over from the primary of `id`, if that node may no longer be
+    /// primary. This is the member named in `promotions`, or otherwise the best-suited member.
     pub(super) fn stand_in_for_primary(
         &self,
         id: PartitionId,

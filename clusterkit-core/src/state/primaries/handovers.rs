@@ -1,12 +1,14 @@
-//! Planned handovers: the current primary finishes its in-flight work before its successor takes over.
+//! Planned handovers: the current primary finishes its in-flight work before its successor takes
+//! over.
 //!
-//! A node that fails loses its roles at once. If a role only moves, the state asks the primary to finish its work
-//! (`ChangeStage::Releasing`). Until it acknowledges, the primary keeps its role and its epoch, so that the work can
-//! write its result. The leader completes a handover that times out, unless it may
-//! be a *final copy*: the switch would then delete writes that no other node has.
+//! A node that fails loses its roles at once. If a role only moves, the state asks the primary to
+//! finish its work (`ChangeStage::Releasing`). Until it acknowledges, the primary keeps its role
+//! and its epoch, so that the work can write its result. The leader completes a handover that times
+//! out, unless the primary may be making a *final copy* of its data: the switch would then delete
+//! writes that no other node has.
 //!
-//! Invariant: a handover is open only while it is possible. `revise_handovers` runs after every command, so no
-//! other rule has to care about open handovers.
+//! Invariant: a handover is open only while it is possible. `revise_handovers` runs after every
+//! command, so no other rule has to care about open handovers.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -23,7 +25,8 @@ use crate::state::replay::HANDOVERS_WAIT;
 use crate::time::UnixMillis;
 
 impl ClusterState {
-    /// Returns the open handover of `partition`: its primary finishes its work before another node takes over.
+    /// Returns the open handover of `partition`: its primary finishes its work before another node
+    /// takes over.
     #[must_use]
     pub fn handover(&self, partition: PartitionId) -> Option<&Handover> {
         self.handovers.get(&partition)
@@ -34,7 +37,8 @@ impl ClusterState {
         self.handovers.iter().map(|(&id, handover)| (id, handover))
     }
 
-    /// Tells whether `node` is asked under `stage` to finish its work as primary of `partition`.
+    /// Tells whether `node` has been asked, with the stage id `stage`, to finish its work as
+    /// primary of `partition`.
     #[must_use]
     pub(crate) fn is_handing_over(
         &self,
@@ -46,8 +50,8 @@ impl ClusterState {
             .is_some_and(|handover| (handover.primary, handover.stage) == (node, stage))
     }
 
-    /// Returns the move whose open handover may be a final copy: the hooks of the primary move data, and the switch
-    /// deletes its replica.
+    /// Returns the stage id of the move of `partition`, if its open handover may be a final copy:
+    /// the hooks of the primary move data, and the switch deletes the primary's replica.
     pub(crate) fn final_copy(&self, partition: PartitionId) -> Option<StageId> {
         let primary = self.handover(partition)?.primary;
         let Stage::Syncing(migration) = &self.partition(partition)?.stage else {
@@ -57,8 +61,8 @@ impl ClusterState {
             .then_some(migration.id)
     }
 
-    /// Tells whether `partition` has lost its primary before a final copy. Its move then waits until that node returns with
-    /// its last writes, or is removed.
+    /// Tells whether `partition` has lost its primary before a final copy. Its move then waits
+    /// until that node returns with its last writes, or is removed.
     pub(in crate::state) fn awaits_final_copy(&self, partition: PartitionId) -> bool {
         let may_have_more = |node: RaftId| {
             let store = self.node(node).and_then(|node| node.store);
@@ -70,7 +74,8 @@ impl ClusterState {
             .is_some_and(|record| record.primary.is_none() && record.in_sync().any(may_have_more))
     }
 
-    /// Returns when the primary must drop its jobs on `partition`, so that its hook can make a final copy.
+    /// Returns when the primary must drop its jobs on `partition`, so that its hook can make a
+    /// final copy.
     #[must_use]
     pub fn final_copy_due(&self, partition: PartitionId) -> Option<UnixMillis> {
         self.final_copy(partition)?;
@@ -85,8 +90,8 @@ impl ClusterState {
         self.feature_level >= HANDOVERS_WAIT && self.config.handover_deadline_ms > 0
     }
 
-    /// Makes `successor` the primary of `id`, once the current primary has finished its work. Does so at once if the
-    /// partition has no primary.
+    /// Makes `successor` the primary of `id`, once the current primary has finished its work. Does
+    /// so at once if the partition has no primary.
     pub(in crate::state) fn begin_handover(
         &mut self,
         id: PartitionId,
@@ -114,7 +119,8 @@ impl ClusterState {
         self.handovers.insert(id, handover);
     }
 
-    /// Makes `successor` the primary of `id` at once. A joining node becomes a member by the switch of its move.
+    /// Makes `successor` the primary of `id` at once. A joining node becomes a member by the switch
+    /// of its move.
     pub(in crate::state) fn pass_on(
         &mut self,
         id: PartitionId,
@@ -148,7 +154,8 @@ impl ClusterState {
         }
     }
 
-    /// Ends the open handover of `id` under `stage`: the successor takes over. Returns false if there is none.
+    /// Ends the open handover of `id` that has the stage id `stage`: the successor takes over.
+    /// Returns false if there is no such handover.
     pub(in crate::state) fn end_handover(
         &mut self,
         id: PartitionId,
@@ -166,10 +173,11 @@ impl ClusterState {
         true
     }
 
-    /// Ends the handovers that the command has made impossible or unnecessary. If the primary is still to hand over
-    /// its role, it is asked again, for another successor. Otherwise it is told that it stays the primary.
+    /// Ends the handovers that the command has made impossible or unnecessary. If the primary must
+    /// still hand over its role, it is asked again, with another successor. Otherwise it is told
+    /// that it stays the primary.
     ///
-    /// `affected` has the only partitions that the command can have changed, if they are known.
+    /// If `affected` is given, the command cannot have changed any other partition.
     pub(in crate::state) fn revise_handovers(
         &mut self,
         affected: Option<Vec<PartitionId>>,
@@ -217,8 +225,8 @@ impl ClusterState {
             || self.planned_primary(id, partition) == Some(successor)
     }
 
-    /// Returns the primary that `partition` gets from its running move, if that is complete, or from the plan, if
-    /// its row needs no transfers.
+    /// Returns the primary that `partition` gets from its running move, if all transfers of that
+    /// move are complete, or from the plan, if the partition's target row needs no transfers.
     fn planned_primary(&self, id: PartitionId, partition: &Partition) -> Option<RaftId> {
         if let Stage::Syncing(migration) = &partition.stage {
             let is_complete = self.is_complete(id, migration);

@@ -17,25 +17,28 @@ use crate::state::replay::QUORUM_END;
 use crate::text::canonical_name;
 use crate::time::UnixMillis;
 
-/// A node that is marked down so long after a change of `ack` has lived to apply it. Detection takes seconds in every profile.
+/// A node that is marked down at least this long after a change of `ack` was alive to apply the
+/// change. Failure detection takes only seconds in every profile.
 const QUORUM_WRITES_LINGER: Duration = Duration::from_secs(60);
 
 impl ClusterState {
-    /// Returns what a write waits for by default.
+    /// Returns the default acknowledgement mode of writes.
     #[must_use]
     pub fn ack_mode(&self) -> AckMode {
         self.policy.ack.unwrap_or_default()
     }
 
-    /// Returns whether `node` may have acknowledged writes that only a majority of the replicas has. Such writes outlast
-    /// the setting [`AckMode::Quorum`] if the node has failed before it could pass them on.
+    /// Returns whether `node` may have acknowledged writes that only a majority of the replicas
+    /// has. Such writes can remain after the setting has changed from [`AckMode::Quorum`], if the
+    /// node failed before it could send them to the other replicas.
     #[must_use]
     pub fn may_hold_quorum_writes(&self, node: &Node) -> bool {
         planted!(ForgetQuorumWrites => return self.ack_mode() == AckMode::Quorum);
         let is_recent = |end| node.status_since.saturating_since(end) < QUORUM_WRITES_LINGER;
         match self.policy.ack {
             Some(AckMode::Quorum) => true,
-            // Below that level, the state does not say whether the setting had another value before.
+            // Below the level `QUORUM_END`, the state does not record whether the setting had
+            // another value before.
             Some(_) => {
                 self.feature_level < QUORUM_END || self.quorum_ended_at.is_some_and(is_recent)
             }
@@ -61,8 +64,9 @@ impl ClusterState {
         self.policy.move_bytes_per_second.unwrap_or(0)
     }
 
-    /// Returns the position of the zone of `node` in [`Self::primary_zones`]. All other nodes share the last rank. So
-    /// does a node in a crash loop, which would otherwise get all primaries back at each start.
+    /// Returns the position of the zone of `node` in [`Self::primary_zones`]. Nodes in unlisted
+    /// zones share the last rank. So does a node in a crash loop, which would otherwise get all
+    /// primaries back at each start.
     pub(crate) fn zone_rank(&self, node: RaftId, at: UnixMillis) -> usize {
         planted!(IgnorePrimaryZones => return 0);
         let zones = self.primary_zones();
@@ -75,7 +79,7 @@ impl ClusterState {
             .unwrap_or(zones.len())
     }
 
-    /// Returns the best rank among the nodes that can take primaries.
+    /// Returns the best zone rank among the nodes that can take primaries.
     pub(crate) fn best_zone_rank(&self, at: UnixMillis) -> usize {
         let able = self
             .nodes()
@@ -85,7 +89,7 @@ impl ClusterState {
             .unwrap_or(usize::MAX)
     }
 
-    /// Applies both changes, or neither.
+    /// Applies both `policy` and `settings`, or neither of them.
     pub(in crate::state) fn update_policy(
         &mut self,
         policy: &WritePolicy,
@@ -116,7 +120,8 @@ impl ClusterState {
         if self.policy.primary_zones != before.primary_zones {
             self.eligibility_changed(change);
         }
-        // A new kind of event would be an error in the clients of earlier releases.
+        // `ConfigChanged` is reused, because clients of earlier releases would fail on a new kind
+        // of event.
         if has_no_event && self.policy != before {
             change.tell(self, EventKind::ConfigChanged(ConfigChange::default()));
         }

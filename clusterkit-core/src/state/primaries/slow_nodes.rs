@@ -1,8 +1,10 @@
-//! Bypasses the node that `slowness` has found: it gives up its primaries and the leadership, and leaves the ISR of each
-//! partition that can spare it.
+//! Bypasses the node that `slowness` has found: it gives up its primaries and the leadership, and
+//! leaves the ISR of each partition that can spare it.
 //!
-//! Its replicas are behind like any others, and follow their primaries. But a primary does not admit a *bypassed* replica.
-//! That condition is derived, so the entry that costs a partition another replica also lets the slow one return.
+//! The replicas of the slow node are behind like any other replicas outside the ISR, and follow
+//! their primaries. But a primary does not admit a *bypassed* replica. Whether a replica is
+//! bypassed is derived from the state, so the log entry with which a partition loses another
+//! replica also allows the slow replica to return.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -30,7 +32,8 @@ impl ClusterState {
             .filter(|slow| slow.until.is_none())
     }
 
-    /// A slow node that is down keeps its record, until it returns or another node turns slow.
+    /// Returns the slow node, if it is live. A slow node that is down keeps its record, until it
+    /// returns or another node turns slow.
     #[must_use]
     pub fn live_slow_node(&self) -> Option<SlowNode> {
         self.slow_node().filter(|slow| self.is_live(slow.node))
@@ -65,14 +68,16 @@ impl ClusterState {
                 })
                 && self.links_of(partition).all(|link| link.replica != *node)
         };
-        // A majority stays for the writes with `Ack::Quorum`, and so that the partition survives a further failure.
+        // A majority must stay in sync, for writes with `Ack::Quorum` and so that the partition
+        // survives a further failure.
         let needed = (partition.members().count() / 2 + 1).max(self.config.min_in_sync as usize);
         // A move switches only if it keeps the number of in-sync replicas.
         let is_shrinking = self
             .target(id)
             .is_some_and(|row| row.contains(&slow) && row.len() < partition.members().count());
         let has_other_primary = partition.in_sync().any(|node| self.may_be_primary(node));
-        // A lost replica first catches up and is admitted once, so that a bypassed one is known to have the data.
+        // A replica that has lost its data first catches up and is admitted once, so that a
+        // bypassed replica is known to have the data.
         let is_spare = follows
             && !partition.has_lost_data(slow)
             && !is_shrinking
@@ -81,17 +86,19 @@ impl ClusterState {
         (is_spare && self.obstacle_to_bypass().is_none()).then_some(slow)
     }
 
-    /// Returns why no partition can spare a slow replica.
+    /// Returns the reason why no partition can spare a slow replica, if there is such a reason.
     pub(crate) fn obstacle_to_bypass(&self) -> Option<&'static str> {
         if self.data(RESTORE_KEY).is_some() {
             return Some("a restore needs all replicas");
         }
-        // After a power failure, one of two in-sync replicas could not give the other one up.
+        // If only two replicas were in sync at a power failure, the first to return could not give
+        // up waiting for the other.
         (!self.may_give_up_replicas() && self.has_durable_data())
             .then_some("repair is paused, or CLUSTERKIT_AWAIT_REPLICAS is true")
     }
 
-    /// Returns the live replicas of `id` that are in sync, or that return to the ISR as soon as they are needed.
+    /// Returns the live replicas of `id` that are in sync, or that return to the ISR as soon as
+    /// they are needed.
     pub(crate) fn available_replicas(&self, id: PartitionId) -> impl Iterator<Item = RaftId> {
         let partition = &self.partitions[id.index()];
         let spare = self
@@ -103,7 +110,9 @@ impl ClusterState {
             .chain(spare)
     }
 
-    /// Returns whether the slow node has yet to take the place of a failed replica. Its record shortens the waits for that.
+    /// Returns whether the slow node has yet to take the place of a failed replica. The node stays
+    /// recorded as slow until then, because the record shortens the waits for its return to the
+    /// ISR.
     pub(crate) fn awaits_slow_node(&self) -> bool {
         self.partitions.unsettled().any(|(_, partition)| {
             partition
@@ -118,7 +127,8 @@ impl ClusterState {
         })
     }
 
-    /// Records that `node` is slow, in place of any other one. Without a `resource`, records that it is fast again.
+    /// Records that `node` is slow, replacing any other slow node. Without a `resource`, records
+    /// that `node` is fast again.
     pub(in crate::state) fn mark_slow(
         &mut self,
         node: RaftId,
@@ -150,7 +160,8 @@ impl ClusterState {
             relapses: earlier.map_or(0, |slow| slow.relapses.saturating_add(1)),
         });
         self.eligibility_changed(change);
-        // A new kind of event would be an error in the clients of earlier releases.
+        // `NodeUnhealthy` is reused, because clients of earlier releases would fail on a new kind
+        // of event.
         let reason = format!("slow: {}", resource.symptom()).into();
         change.emit(EventKind::NodeUnhealthy(NodeUnhealthy { node, reason }));
         self.hand_over(node, promotions, ChangeReason::Failover, true, change);
@@ -167,8 +178,8 @@ impl ClusterState {
         }
     }
 
-    /// Takes those roles from the slow node that have become spare. `affected` has the only partitions that the command can
-    /// have changed, if they are known.
+    /// Takes from the slow node the roles in which its partitions can now spare it. If `affected`
+    /// is given, the command cannot have changed any other partition.
     pub(in crate::state) fn bypass(
         &mut self,
         slow: RaftId,
@@ -182,7 +193,8 @@ impl ClusterState {
                 .is_some_and(|partition| partition.is_in_sync(slow))
         });
         for id in ids {
-            // The slow node also relieves an unhealthy primary for which it has returned to the ISR.
+            // The slow node also takes over from an unhealthy primary, if it has returned to the
+            // ISR because of that primary.
             if self.handover(id).is_none()
                 && let Some(successor) = self.stand_in_for_primary(id, &[], change)
             {
@@ -193,7 +205,8 @@ impl ClusterState {
         }
     }
 
-    /// Takes the in-sync replica on `node` out of the ISR if it is bypassed. Returns whether it is.
+    /// Takes the in-sync replica on `node` out of the ISR if it is bypassed. Returns whether the
+    /// replica is bypassed.
     pub(in crate::state) fn leave_isr_if_bypassed(
         &mut self,
         id: PartitionId,

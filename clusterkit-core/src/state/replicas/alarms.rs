@@ -17,7 +17,7 @@ use crate::state::replay::{ALARMS, FINDINGS};
 use crate::text::counted;
 use crate::time::UnixMillis;
 
-/// How many partitions the alarm about a loss names.
+/// The maximum number of partitions that the data loss alarm names.
 const NAMED_MAX: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,8 @@ const NAMED_MAX: usize = 8;
 pub(in crate::state) struct Alarms {
     /// The alarms that end with their cause, or with the process that has raised them.
     current: BTreeMap<RaftId, (Incarnation, Vec<Alarm>)>,
-    /// The alarms that wait for an operator: the last one of each kind from each node.
+    /// The alarms that wait for an operator's acknowledgement: the last one of each kind from each
+    /// node.
     unacknowledged: BTreeMap<RaftId, BTreeMap<AlarmKind, Alarm>>,
     /// The last loss of each partition that has had one.
     losses: BTreeMap<PartitionId, Loss>,
@@ -35,12 +36,14 @@ pub(in crate::state) struct Alarms {
     restore: Option<Loss>,
     /// When a node last found writes that the cluster has lost, in any partition.
     set_aside: Option<Loss>,
-    /// When an operator last asked partitions to return to the present.
+    /// When an operator last reset the partitions whose timestamps were in the future to the
+    /// current time.
     time_reset_at: Option<UnixMillis>,
     /// When the last backup was complete.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup_at: Option<UnixMillis>,
-    /// The last epoch in which an eligible replica took each partition over from a primary that was down.
+    /// The last epoch in which an eligible replica took each partition over from a primary that was
+    /// down.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     takeovers: BTreeMap<PartitionId, Epoch>,
     /// The entries of `losses` that are only presumed, or disproved.
@@ -48,12 +51,13 @@ pub(in crate::state) struct Alarms {
     presumed: BTreeMap<PartitionId, PresumedLoss>,
 }
 
-/// A primary has continued without the logs of some replicas, which may still show that it lacked nothing.
+/// A loss that is only presumed: a primary has continued without the logs of some replicas, and
+/// those logs may still show that it lacked no writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PresumedLoss {
-    /// The replicas that have not caught up since. Without any, the loss is disproved.
+    /// The replicas that have not caught up since the loss. If none is left, the loss is disproved.
     witnesses: Vec<RaftId>,
-    /// The last loss that stands whatever they show.
+    /// The previous loss, which stands whatever the logs of the witnesses show.
     earlier: Option<Loss>,
 }
 
@@ -118,7 +122,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns the epoch before which a primary of `partition` may have committed no-op entries that no successor has.
+    /// Returns the epoch before which a primary of `partition` may have committed no-op entries
+    /// that no successor has.
     #[must_use]
     pub fn last_takeover(&self, partition: PartitionId) -> Option<Epoch> {
         self.alarms.takeovers.get(&partition).copied()
@@ -130,13 +135,15 @@ impl ClusterState {
             .insert(partition, epoch);
     }
 
-    /// Returns whether a loss is an accident, and not what every restart of an application in memory does.
+    /// Returns whether any node has a durable store. Only then is a loss an accident: an in-memory
+    /// application loses its data at every restart.
     pub(crate) fn has_durable_data(&self) -> bool {
         self.nodes().any(|node| node.has_durable_store())
     }
 
     fn loss_alarm(&self) -> Option<Alarm> {
-        // Other applications may store nothing.
+        // An application that has no durable store and does not enforce `min_in_sync` may store no
+        // data at all.
         if !self.has_durable_data() && !self.enforces_min_in_sync {
             return None;
         }
@@ -155,8 +162,8 @@ impl ClusterState {
         Some(Alarm::new(AlarmKind::DataLoss, &text, count, since))
     }
 
-    /// Records that `partition` may lack acknowledged writes from the current epoch on. The loss is only presumed if the
-    /// logs of `witnesses` can disprove it.
+    /// Records that `partition` may lack acknowledged writes from the current epoch on. The loss is
+    /// only presumed if the logs of `witnesses` can disprove it.
     pub(in crate::state) fn record_loss(
         &mut self,
         partition: PartitionId,
@@ -183,7 +190,8 @@ impl ClusterState {
         }
     }
 
-    /// Settles the presumed losses whose witnesses have caught up, or never will with their logs.
+    /// Resolves the presumed losses whose witnesses have caught up, or will never return with their
+    /// logs.
     pub(in crate::state) fn revise_presumed_losses(&mut self) {
         let mut revised = Vec::new();
         for (id, presumed) in &self.alarms.presumed {

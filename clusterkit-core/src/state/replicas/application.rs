@@ -1,5 +1,6 @@
-//! What the nodes report about their application: the versions of its states, and the replicas that have halted because
-//! their build cannot apply an entry. A halted replica still stores entries, but is primary only if no other one can be.
+//! What the nodes report about their application: the versions of its states, and the replicas that
+//! have halted because their build cannot apply an entry. A halted replica still stores entries,
+//! but becomes primary only if no other replica can.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -63,8 +64,8 @@ impl ClusterState {
         primary.is_some_and(|primary| self.is_halted(primary, partition))
     }
 
-    /// Returns whether the move of `partition` must not start at `now`: it would only promote a halted replica, or might drop
-    /// the only one that has applied all entries.
+    /// Returns whether the move of `partition` must not start at `now`, because it would only
+    /// promote a halted replica, or might drop the only replica that has applied all entries.
     pub(crate) fn is_move_halted(&self, partition: PartitionId, now: UnixMillis) -> bool {
         let Some((row, record)) = self.target(partition).zip(self.partition(partition)) else {
             return false;
@@ -79,20 +80,22 @@ impl ClusterState {
             return true;
         }
         if has_halted_primary {
-            // A halted primary hands on its snapshot and its log, which the build of a new member may read.
+            // A halted primary still sends its snapshot and its log, which the build of a new
+            // member may be able to read.
             planted!(HaltedKeepsData => return true);
             let mut dropped = record.members().filter(|node| !row.contains(node));
             return dropped.any(|node| self.may_end_halt(node, row, now));
         }
-        // From that level on, the switch waits instead: see `drops_last_applier`.
+        // From the level `LIVENESS` on, the move starts and its switch waits instead: see
+        // `drops_last_applier`.
         self.feature_level < LIVENESS
             && row
                 .iter()
                 .all(|node| !record.is_in_sync(*node) || is_halted(node))
     }
 
-    /// Returns whether a partition whose live replicas have halted should keep `member`, which `row` lacks: its next process
-    /// may have a build that reads the data.
+    /// Returns whether a partition whose live replicas have halted should keep `member`, which is
+    /// not in `row`, because the next process of `member` may have a build that can read the data.
     fn may_end_halt(&self, member: RaftId, row: &[RaftId], now: UnixMillis) -> bool {
         self.node(member).is_some_and(|node| {
             let departure = self.departure(node);
@@ -107,7 +110,8 @@ impl ClusterState {
         })
     }
 
-    /// Returns whether `partition` has a primary that applies entries, while all nodes of `remaining` have halted.
+    /// Returns whether `partition` has a primary that applies entries, while all nodes of
+    /// `remaining` have halted.
     pub(crate) fn drops_last_applier(
         &self,
         partition: PartitionId,
@@ -202,7 +206,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Forgets the reports of earlier processes, raises the versions, and replaces halted primaries.
+    /// Forgets the reports of earlier processes, raises the versions, and replaces halted
+    /// primaries.
     pub(in crate::state) fn revise_application(&mut self, change: &mut Change) {
         if self.application.reports.is_empty() {
             return;

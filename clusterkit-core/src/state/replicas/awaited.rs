@@ -1,9 +1,11 @@
-//! The end of the wait for a replica that is down.
+//! When a primary stops waiting for a replica that is down.
 //!
-//! After a crash, a primary of `clusterkit-replica` compares its log with another complete one, because its disk may have
-//! lost the last writes. By default it waits until that replica returns or is removed. If the replica is ephemeral, or a node
-//! has chosen availability, the primary gives it up, which counts as a loss:
-//! the status has an alarm, and a replica that returns with more writes sets them aside. If all of them return with nothing more, the alarm ends.
+//! After a crash, a primary of `clusterkit-replica` compares its log with the log of another
+//! replica that has all writes, because its own disk may have lost the last writes. By default it
+//! waits until that replica returns or is removed. If the replica is ephemeral, or a node is
+//! configured to prefer availability, the primary gives the replica up. That counts as a loss: the
+//! status has an alarm, and a replica that returns with additional writes sets them aside. If all
+//! replicas that were given up return without additional writes, the alarm ends.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -17,11 +19,13 @@ use crate::state::ClusterState;
 use crate::state::change::Change;
 use crate::state::replay::AWAITS_BY_DEFAULT;
 
-/// How long an ephemeral node is awaited at most, because its process may be restarted in place.
+/// The longest wait for an ephemeral node. There is a wait at all because the node's process may be
+/// restarted in place.
 const EPHEMERAL_WAIT: Duration = Duration::from_secs(10);
 
 impl ClusterState {
-    /// Returns how long a primary waits for the replicas on the nodes `missing`, `None` if there is no limit.
+    /// Returns how long a primary waits for the replicas on the nodes `missing`, `None` if there is
+    /// no limit.
     #[must_use]
     pub fn replica_wait_limit(&self, missing: &[RaftId]) -> Option<Duration> {
         if !self.may_give_up_replicas() {
@@ -45,14 +49,15 @@ impl ClusterState {
         self.awaits_replicas() == Some(false)
     }
 
-    /// If the settings of the members differ, the one that cannot lose a write applies.
+    /// Returns whether the members are configured to wait for missing replicas. If their settings
+    /// differ, the setting that cannot lose a write applies.
     fn awaits_replicas(&self) -> Option<bool> {
         let reports = self.application.reports.values();
         let settings = reports.filter_map(|(_, report)| report.awaits_replicas);
         settings.max()
     }
 
-    /// Returns whether `apply` accepts that a primary gives replicas up.
+    /// Returns whether `apply` accepts a primary's command to give up replicas.
     pub(in crate::state) fn may_give_up_replicas(&self) -> bool {
         planted!(AwaitReplicaForever => return false);
         let is_default = self.gives_up_replicas || self.feature_level >= AWAITS_BY_DEFAULT;
@@ -60,7 +65,8 @@ impl ClusterState {
         is_allowed && !self.is_paused(Work::Repair)
     }
 
-    /// Marks the replicas of `partitions` that are down as diverged, so that no primary waits for them.
+    /// Marks the replicas of `partitions` that are down as diverged, so that no primary waits for
+    /// them.
     pub(in crate::state) fn give_up_replicas(
         &mut self,
         partitions: &[(PartitionId, Epoch)],
@@ -83,7 +89,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns the replicas that the primary gives up, if their logs are all that could have more writes. Otherwise none.
+    /// Returns the replicas that the primary gives up, if only their logs could have additional
+    /// writes. Otherwise returns an empty list.
     fn witnesses(&self, partition: &Partition) -> Vec<RaftId> {
         let intact = partition.members();
         let intact = intact.filter(|node| !partition.has_lost_data(*node));
@@ -94,7 +101,8 @@ impl ClusterState {
         members.filter(|node| !self.is_live(*node)).collect()
     }
 
-    /// Records a loss in `partitions`. The state cannot tell that itself: with quorum writes, an in-sync replica may lack some.
+    /// Records a loss in `partitions`. The state cannot detect this loss by itself: with quorum
+    /// writes, an in-sync replica may lack some acknowledged writes.
     pub(in crate::state) fn lose_quorum_writes(
         &mut self,
         partitions: &[(PartitionId, Epoch)],

@@ -1,12 +1,14 @@
-//! Eligible replicas: members outside the in-sync replica set (ISR) that still have every acknowledged write.
+//! Eligible replicas: members outside the in-sync replica set (ISR) that still have every
+//! acknowledged write.
 //!
-//! An application that [enforces](crate::command::Command::EnforceMinInSync) `min_in_sync` commits nothing while the
-//! ISR is smaller than that. So a member that leaves such an ISR stays complete until the ISR is large enough again. If
-//! the last in-sync replica fails or loses its data meanwhile, an eligible replica replaces it, and nothing is lost. Kafka calls
-//! them eligible leader replicas (KIP-966).
+//! An application that [enforces](crate::command::Command::EnforceMinInSync) `min_in_sync` commits
+//! nothing while the ISR is smaller than that. So a member that leaves such an ISR has every
+//! acknowledged write until the ISR is large enough again. If the last in-sync replica fails or
+//! loses its data meanwhile, an eligible replica replaces it, and nothing is lost. Kafka calls them
+//! eligible leader replicas (KIP-966).
 //!
-//! Invariant: an eligible replica is behind, except for the one that stands in for a lost replica while all of them are
-//! down.
+//! Invariant: an eligible replica is marked as behind. The exception is the eligible replica that
+//! stands in for a lost replica while all eligible replicas are down.
 
 use alloc::vec::Vec;
 
@@ -24,8 +26,8 @@ impl ClusterState {
         self.enforces_min_in_sync
     }
 
-    /// Returns how many in-sync replicas a write to `partition` needs: `min_in_sync`, or all members if there are
-    /// fewer.
+    /// Returns how many in-sync replicas a write to `partition` needs: `min_in_sync`, or all
+    /// members if there are fewer.
     #[must_use]
     pub fn replicas_needed(&self, partition: &Partition) -> usize {
         (self.config.min_in_sync as usize).min(partition.members().count())
@@ -37,7 +39,8 @@ impl ClusterState {
         partition.in_sync().count() < self.replicas_needed(partition)
     }
 
-    /// Returns the members of `partition` that have every acknowledged write although they have left the ISR.
+    /// Returns the members of `partition` that have every acknowledged write although they have
+    /// left the ISR.
     #[must_use]
     pub fn eligible_replicas(&self, partition: PartitionId) -> &[RaftId] {
         self.eligible.get(&partition).map_or(&[], |nodes| nodes)
@@ -77,8 +80,8 @@ impl ClusterState {
         }
     }
 
-    /// Makes a live eligible replica the primary of each partition whose in-sync replicas are all down. Those become
-    /// eligible in turn.
+    /// Makes a live eligible replica the primary of each partition whose in-sync replicas are all
+    /// down. The former in-sync replicas become eligible in turn.
     pub(in crate::state) fn promote_eligible(&mut self, change: &mut Change) {
         planted!(EligibleStaysBehind => return);
         if self.feature_level < LIVENESS {
@@ -87,7 +90,8 @@ impl ClusterState {
         let ids = self.eligible.iter().map(|(id, _)| *id);
         for id in Vec::from_iter(ids.filter(|id| self.partitions[id.index()].primary.is_none())) {
             let mut partition = self.partitions[id.index()].clone();
-            // The others could not catch up from a replica that cannot work. One that was given up must set its writes aside.
+            // The other replicas could not catch up from a replica that is halted or blocked. A
+            // replica that was given up must set its writes aside, so it is not promoted either.
             let able = self.eligible_replicas(id).iter().copied().filter(|&node| {
                 self.is_live(node)
                     && is_intact(&partition, node)
@@ -111,8 +115,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns an eligible replica to the ISR of `partition`, which is empty: a live one if possible. Returns `None` if
-    /// there is none.
+    /// Moves an eligible replica, preferably a live one, back into the empty ISR of `partition`,
+    /// and returns it. Returns `None` if there is no eligible replica.
     pub(in crate::state) fn restore_eligible(
         &self,
         id: PartitionId,
@@ -130,8 +134,8 @@ impl ClusterState {
         Some(successor)
     }
 
-    /// Returns `node`, which is up again, to the ISR if it is as good as the eligible replica for which `partition`
-    /// waits.
+    /// Moves `node`, which is up again, back into the ISR if it is eligible, and `partition` only
+    /// waits for another eligible replica that is down.
     pub(in crate::state) fn readmit_eligible(
         &self,
         id: PartitionId,

@@ -1,6 +1,8 @@
-//! Broken links: a primary cannot reach an in-sync replica, and cannot drop it from the ISR because of `min_in_sync`.
+//! Broken links: a primary cannot reach an in-sync replica, and cannot drop it from the ISR because
+//! of `min_in_sync`.
 //!
-//! The primary repeats its report while that lasts. The leader expires the links that are no longer reported.
+//! The primary repeats its report as long as the link is broken. The leader expires the links that
+//! are no longer reported.
 
 use core::time::Duration;
 
@@ -10,7 +12,7 @@ use crate::state::change::Change;
 use crate::state::replay::LINKS_RECORDED;
 use crate::state::{BrokenLink, ClusterState};
 
-/// How long a link must be broken before the replica behind it counts as missing for repair.
+/// How long a link must be broken before the unreachable replica counts as missing for repair.
 const LASTING: Duration = Duration::from_secs(3);
 
 impl ClusterState {
@@ -20,7 +22,8 @@ impl ClusterState {
         &self.broken_links
     }
 
-    /// Returns the broken links that block writes to `partition`. Empty if its primary reaches enough replicas.
+    /// Returns the broken links that block writes to `partition`. Empty if its primary reaches
+    /// enough replicas.
     pub(crate) fn blocking_links<'a>(
         &'a self,
         partition: &'a Partition,
@@ -31,8 +34,9 @@ impl ClusterState {
         links.filter(move |_| is_blocked)
     }
 
-    /// Returns the number of live in-sync replicas of `partition`, without those behind a link that stays broken. The
-    /// replica on a slow node counts too, if it has its data: it returns to the ISR sooner than a repair would end.
+    /// Returns the number of live in-sync replicas of `partition`, excluding replicas whose link
+    /// from the primary stays broken. The replica on a slow node also counts if it has its data,
+    /// because it returns to the ISR sooner than a repair would finish.
     #[must_use]
     pub fn usable_replicas(&self, partition: &Partition) -> usize {
         let lasts = |link: &&BrokenLink| link.reported_at.saturating_since(link.since) >= LASTING;

@@ -1,4 +1,5 @@
-//! Which replicas have the data: those that are awaited, eligible, halted or behind, and alarms about lost data.
+//! Which replicas have the data: those that are awaited, eligible, halted or behind, and alarms
+//! about lost data.
 
 pub(super) mod alarms;
 mod application;

@@ -1,9 +1,9 @@
-//! Replicas on live nodes that lack writes: the application's store was lost or restored from an old backup, the
-//! application found a partition damaged, or a primary cannot reach the node.
+//! Replicas on live nodes that lack writes: the application's store was lost or restored from an
+//! old backup, the application found a partition damaged, or a primary cannot reach the node.
 //!
-//! The Raft entry that reports such a replica also marks it as behind, so that it is never promoted or used as a
-//! source. If the primary has lost its replica, another in-sync member takes over. If there is none, the member with
-//! the newest data does: see `departures`.
+//! The Raft entry that reports such a replica also marks it as behind, so that it is never promoted
+//! or used as a source. If the primary has lost its replica, another in-sync member takes over. If
+//! there is none, the member with the newest data takes over: see `membership/removals.rs`.
 
 use alloc::vec::Vec;
 
@@ -18,8 +18,8 @@ use crate::state::membership::removals::admit_synced;
 use crate::store::Kept;
 
 impl ClusterState {
-    /// Marks the replicas of `node` as behind if its starting process found no store or an old one. `fail_over` and
-    /// `revive` change the primaries afterwards.
+    /// Marks the replicas of `node` as behind if its starting process found no store or an old one.
+    /// `fail_over` and `revive` change the primaries afterwards.
     pub(in crate::state) fn check_store(&mut self, node: RaftId, kept: Kept, change: &mut Change) {
         planted!(MissingStoreIsCurrent => return);
         if kept == Kept::All {
@@ -33,8 +33,8 @@ impl ClusterState {
         }
     }
 
-    /// Marks the replica of `id` on `node` as behind: any write may be missing. With `lost` the replica also counts
-    /// as empty. The primary does not change.
+    /// Marks the replica of `id` on `node` as behind: any write may be missing. With `lost` the
+    /// replica also counts as empty. The primary does not change.
     fn distrust(&mut self, id: PartitionId, node: RaftId, lost: bool, change: &mut Change) {
         let mut partition = self.partitions[id.index()].clone();
         let was_in_sync = partition.is_in_sync(node);
@@ -64,13 +64,13 @@ impl ClusterState {
         change.published |= was_in_sync;
         self.partitions[id.index()] = partition;
         if is_lost {
-            // The joining nodes copy from the lost replica.
+            // The joining nodes were copying from the lost replica, so the move cannot finish.
             self.cancel_move(id, change);
         }
     }
 
-    /// Applies the report of a primary about unreachable replicas: see [`crate::command::Command::Lagging`].
-    /// Skips replicas that it may not report.
+    /// Applies the report of a primary about unreachable replicas: see
+    /// [`crate::command::Command::Lagging`]. Skips replicas that it may not report.
     pub(in crate::state) fn report_unreached(
         &mut self,
         reporter: RaftId,
@@ -86,7 +86,8 @@ impl ClusterState {
             if !is_primary || node == reporter {
                 continue;
             }
-            // The fault is most likely that of the reporter. Its successor can still report the replica.
+            // The slow reporter is most likely at fault itself. Its successor can still report the
+            // replica.
             if self.is_slow(reporter) && self.handover(id).is_some() && self.may_be_primary(node) {
                 continue;
             }
@@ -107,8 +108,8 @@ impl ClusterState {
         }
     }
 
-    /// Stores `partition` and asks `node`, which is behind or joining, to copy it again. An earlier acknowledgement
-    /// becomes invalid.
+    /// Stores `partition` and asks `node`, which is behind or joining, to copy it again. An earlier
+    /// acknowledgement becomes invalid.
     pub(in crate::state) fn copy_again(
         &mut self,
         id: PartitionId,
@@ -126,7 +127,8 @@ impl ClusterState {
         self.partitions[id.index()] = partition;
     }
 
-    /// Applies a report of a node about its own lost replicas: see [`crate::command::Command::Lagging`].
+    /// Applies a report of a node about its own lost replicas: see
+    /// [`crate::command::Command::Lagging`].
     pub(in crate::state) fn report_lost(
         &mut self,
         reporter: RaftId,
@@ -164,8 +166,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Promotes the best live in-sync member if the primary is behind, and asks members that are behind to
-    /// catch up.
+    /// Promotes the best live in-sync member if the primary is behind, and asks members that are
+    /// behind to catch up.
     fn replace_primary(&mut self, id: PartitionId, partition: &mut Partition, change: &mut Change) {
         if partition
             .primary

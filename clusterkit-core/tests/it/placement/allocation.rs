@@ -11,7 +11,8 @@ const NODES: usize = 12;
 /// How often every node leaves, returns, and changes its weight.
 const LAPS: usize = 12;
 
-/// Places and checks, uses the answer as the new rows, and returns what the solver allocated.
+/// Computes and verifies a placement, makes it the current rows, and returns what the solver
+/// allocated.
 fn settle(input: &mut PlacementInput) -> AllocationInfo {
     let mut answer = None;
     let used = measure(|| answer = Some(place(input)));

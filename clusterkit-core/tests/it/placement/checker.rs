@@ -80,7 +80,7 @@ fn a_frozen_row_that_changed_is_refused() {
 
 #[test]
 fn more_moves_than_needed_are_refused() {
-    // Moving every replica to the next of equal nodes keeps the balance.
+    // Moving every replica to the next node keeps the balance, because all nodes are equal.
     let mut input = even_cluster(60, 6, 1);
     input.current = place(&input).rows;
     let mut placement = place(&input);

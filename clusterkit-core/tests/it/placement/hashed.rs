@@ -91,7 +91,8 @@ fn a_join_moves_replicas_to_the_newcomer_only() {
                 assert!(before.rows.contains(p, node), "{}", strategy.name());
             }
         }
-        // An eleventh of the replicas is expected; the exact strategy needs no more than that.
+        // About one eleventh of the replicas is expected to move; the exact strategy needs no more
+        // moves than that.
         assert!(
             (90..200).contains(&after.moves),
             "{}: {}",

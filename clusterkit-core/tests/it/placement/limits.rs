@@ -1,5 +1,5 @@
-//! Tests with numbers at their limits, exhausted budgets and invalid rows: always an answer, never
-//! a panic.
+//! Tests with numbers at their limits, exhausted budgets and invalid rows: the solver always
+//! returns a result, and never panics.
 //!
 //! Numbers in test names are groups of properties: 12 arithmetic, 14 fallback and fuzz.
 

@@ -1,7 +1,7 @@
 //! Tests of placement.
 //!
-//! `scenario` builds inputs, `reference` computes the exact optima independently, the others
-//! assert.
+//! `scenario` builds inputs, `reference` computes the exact optima independently, and the other
+//! modules contain the tests.
 
 mod allocation;
 mod checker;

@@ -16,7 +16,7 @@ pub(super) fn place(input: &PlacementInput) -> Placement {
     MinimalMove::new().place(input).unwrap()
 }
 
-/// Places, and checks groups 1 to 5 on the answer.
+/// Computes a placement, and checks the properties of groups 1 to 5 on it.
 pub(super) fn check(input: &PlacementInput) -> Placement {
     let placement = place(input);
     assert!(!placement.flags.fallback, "fell back: {input:?}");

@@ -219,8 +219,8 @@ pub(crate) fn bounds(input: &PlacementInput) -> Bounds {
     result
 }
 
-/// Returns the smallest level at which `held` reaches `wanted`. The function rises, and is linear
-/// between `turns`.
+/// Returns the smallest level at which `held` reaches `wanted`. `held` is an increasing function,
+/// and is linear between the breakpoints `turns`.
 fn reach(
     mut turns: Vec<Fraction>,
     wanted: Fraction,

@@ -1,4 +1,4 @@
-//! Tests how the answers of [`MinimalMove`] change with the input.
+//! Tests how the results of [`MinimalMove`] change with the input.
 //!
 //! Numbers in test names are groups of properties: 6 idempotence, 7 staging, 8 return home, 9 ties,
 //! 10 equivalent inputs, 11 wider bounds, 13 determinism.
@@ -185,7 +185,8 @@ fn group_8_a_returning_node_finds_its_partitions() {
         let mut input = even_cluster(partitions, nodes, zones);
         let before = place(&input);
         input.current = before.rows.clone();
-        // A node at its ceiling would return with one replica less, which is one copy less.
+        // A node at its upper bound would return with one replica fewer, and so need one copy
+        // fewer. So the least loaded node leaves.
         let load = |node: u16| before.rows.iter().flatten().filter(|&&n| n == node).count();
         let away = (0..10)
             .min_by_key(|&node| load(node))
@@ -217,7 +218,7 @@ fn group_8_a_returning_node_finds_its_partitions() {
     }
 }
 
-/// Mixes rows into one number, in a way that any language can repeat.
+/// Hashes rows into one number, in a way that can be reproduced in any language.
 fn digest(seed: u64, rows: &Rows) -> u64 {
     rows.iter()
         .flat_map(|row| row.iter().copied().chain([0xFFFE]))

@@ -81,7 +81,7 @@ impl Dice {
         self.roll(100) < percent
     }
 
-    /// Returns `take` of the numbers below `of`, in random order.
+    /// Returns `take` distinct numbers below `of`, in random order.
     pub(crate) fn pick(&mut self, of: usize, take: usize) -> Vec<u16> {
         let mut all: Vec<u16> = (0..u16::try_from(of).unwrap()).collect();
         let take = take.min(of);

@@ -83,7 +83,7 @@ async fn a_complete_copy_is_refused_until_a_recovery_that_keeps_all_its_entries(
     let returned = absent.next().open(&moved).await.belong();
     returned.write("moved").await;
 
-    // The original is the copy now.
+    // The original etcd cluster now counts as the copy.
     returned.log.shutdown().await;
     assert!(returned.next().open(&etcd).await.log.is_halted());
 }
@@ -99,6 +99,6 @@ async fn a_log_of_an_earlier_release_is_accepted_where_a_node_first_finds_it() {
 
     Setup::new(2).open(&moved).await.write("accepted").await;
     until("the record", || !keys(&copy, "cluster-id").is_empty()).await;
-    // This one's directory has the id.
+    // The data directory of this member has the id of the original etcd cluster.
     member.next().open(&moved).await.reports_outage(COPY).await;
 }

@@ -146,7 +146,7 @@ async fn a_new_node_adopts_only_a_cluster_without_a_live_member() {
     assert_eq!(adopter.log.adopt(spec).await, Ok(None));
     drop(founder);
 
-    // While a lease may be live, a node only deletes suspicions.
+    // While a lease may still be valid, an adopting node only deletes suspicions.
     let proxy = Proxy::start(&server).await;
     let mut setup = Setup::new(3);
     setup.context.leases.lease = Duration::from_secs(600);

@@ -23,7 +23,7 @@ async fn a_lost_response_or_watch_event_neither_repeats_nor_skips_a_command() {
     leader.log.read_barrier().await.unwrap();
     assert_eq!(leader.index(), 2);
 
-    // The next event reveals the first gap, and only a poll the second.
+    // The next event reveals the first gap. Only a poll reveals the second gap.
     for later in [Some("later"), None] {
         node.write("watching").await;
         proxy.hide(b"event", 1);

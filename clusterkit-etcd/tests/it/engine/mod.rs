@@ -1,4 +1,5 @@
-//! The control plane on a real etcd. Each [`Process`] stands for one process of a node, without its heartbeats.
+//! The control plane on a real etcd. Each [`Process`] stands for one process of a node, without its
+//! heartbeats.
 
 mod fork;
 mod leader;

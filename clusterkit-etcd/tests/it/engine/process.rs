@@ -20,7 +20,7 @@ pub(super) use crate::published::wait::{wait_until as until, within};
 
 pub(super) const PREFIX: &str = "/clusterkit/test/";
 
-/// Only a hang exceeds this.
+/// The timeout of every wait. Only a hang exceeds it.
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Starts an etcd of one member.
@@ -80,7 +80,8 @@ impl Setup {
     }
 }
 
-/// Until it is a member, it takes no part in elections, so it appends nothing by itself.
+/// One process of a node. Until it is a member, it takes no part in elections, so it appends
+/// nothing by itself.
 pub(super) struct Process {
     pub(super) log: Arc<dyn ExternalLog>,
     pub(super) setup: Setup,
@@ -119,8 +120,8 @@ impl Process {
         self.belong()
     }
 
-    /// Takes the cluster over, in several attempts as a node does: the last request of a process that has ended may
-    /// still delete a suspicion.
+    /// Adopts the cluster, with retries as a node does: the last request of a process that has
+    /// ended may still delete a suspicion.
     pub(super) async fn adopt(&self) -> RaftId {
         within("an adoption", async {
             loop {
@@ -182,7 +183,8 @@ impl Process {
     pub(super) async fn fill(&self, server: &EtcdServer, segment: u64) {
         let current = || current_segment(server);
         for next in current() + 1..=segment {
-            // Four of these make a snapshot due, and leave no large value in the state.
+            // Four of these rejected commands make a snapshot due, and leave no large value in the
+            // state.
             for _ in 0..4 {
                 let refused = self.log.propose(set("filler", (1 << 20) + 1)).await;
                 assert_matches!(refused, Err(ProposeError::Rejected(_)));

@@ -28,7 +28,7 @@ pub(super) struct Proxy {
     _task: JoinSet<()>,
 }
 
-/// The marker of a request, its fault, and a signal that it has come.
+/// The marker of a request, its fault, and the sender that signals its arrival.
 type RequestRule = (&'static [u8], Fault, oneshot::Sender<()>);
 
 #[derive(Default)]
@@ -37,22 +37,23 @@ struct Rules {
     port: AtomicU16,
     is_cut: watch::Sender<bool>,
     request: Mutex<Option<RequestRule>>,
-    /// The marker of responses that are dropped, and how many.
+    /// The marker of the responses to drop, and how many of them to drop.
     hidden: Mutex<(&'static [u8], usize)>,
 }
 
 /// What happens to a request.
 pub(super) enum Fault {
     None,
-    /// etcd gets it, but its connection delivers nothing from then on.
+    /// etcd receives the request, but its connection delivers nothing from then on.
     LoseResponse,
-    /// The same, and no new connection is possible.
+    /// Like `LoseResponse`, and no new connection is possible.
     LoseResponseAndCut,
-    /// etcd gets neither it nor anything else.
+    /// etcd receives neither the request nor anything else.
     Cut,
-    /// etcd gets it, and all later requests of its connection, after this time.
+    /// etcd receives the request, and all later requests of its connection, after this delay.
     Slow(Duration),
-    /// etcd gets it when a sender arrives here. That sender signals etcd's response.
+    /// etcd receives the request when a sender arrives on this channel. That sender is signalled
+    /// when etcd responds.
     Delay(oneshot::Receiver<oneshot::Sender<()>>),
 }
 
@@ -85,12 +86,14 @@ impl Proxy {
         self.rules.port.store(server.port(0), Ordering::Relaxed);
     }
 
-    /// Closes all connections and refuses new ones, or ends that.
+    /// If `is_cut` is true, closes all connections and refuses new ones. Otherwise accepts
+    /// connections again.
     pub(super) fn set_cut(&self, is_cut: bool) {
         self.rules.is_cut.send_replace(is_cut);
     }
 
-    /// Applies `fault` to the next request that contains `marker`. The future waits for that request.
+    /// Applies `fault` to the next request that contains `marker`. The future waits for that
+    /// request.
     pub(super) fn on_request(
         &self,
         marker: &'static [u8],
@@ -143,7 +146,8 @@ async fn relay(mut client: TcpStream, rules: Arc<Rules>) -> io::Result<()> {
             match fault {
                 Fault::None => to_server.write_all(&frame).await?,
                 Fault::Slow(time) => {
-                    // The latency is the fault itself: no condition ends it.
+                    // This waits for a fixed time and not for a condition, because the latency is
+                    // the fault itself.
                     let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
                     to_server.write_all(&frame).await?;
                 }

@@ -1,4 +1,5 @@
-//! etcd loses committed entries: the log halts, and a recovery continues from the newest state of a member.
+//! etcd loses committed entries: the log halts, and a recovery continues from the newest state of a
+//! member.
 
 use std::assert_matches;
 

@@ -1,4 +1,5 @@
-//! [`CopiesClient`]: a client that replicates its writes itself. `cargo xtask example` runs it through a failure and a join.
+//! [`CopiesClient`]: a client that replicates its writes itself. `cargo xtask example` runs it
+//! through a failure and a join.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -19,7 +20,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum Mode {
     /// More than half of them, and all that are copying the partition.
     Majority,
-    /// The primary, which replicates a write after acknowledging it. Its failure can lose that write.
+    /// The primary, which replicates a write after acknowledging it. Its failure can lose that
+    /// write.
     Primary,
 }
 
@@ -31,7 +33,8 @@ pub(super) struct CopiesClient {
 }
 
 impl CopiesClient {
-    /// `writer` orders writes with the same time, so each client needs its own.
+    /// Connects to the cluster. `writer` breaks ties between writes with the same timestamp, so
+    /// each client needs a different value.
     pub(super) async fn connect(
         seeds: Vec<String>,
         mode: Mode,
@@ -45,7 +48,8 @@ impl CopiesClient {
         })
     }
 
-    /// After an error, some replicas may have the write. It can be repeated.
+    /// Writes `value` under `key`. After an error, some replicas may have the write. It is safe to
+    /// retry.
     pub(super) async fn write(
         &self,
         key: &str,
@@ -65,7 +69,8 @@ impl CopiesClient {
         .map(drop)
     }
 
-    /// Two majorities overlap, so the newest of the responses is at least the last acknowledged write.
+    /// Reads `key`. Two majorities overlap, so the newest of the responses is at least as new as
+    /// the last acknowledged write.
     pub(super) async fn read(&self, key: &str) -> anyhow::Result<Option<String>> {
         let found = self
             .send(key, |target| get(&self.http, target, key))
@@ -99,7 +104,8 @@ impl CopiesClient {
             &targets,
             &Vec::from_iter(responses.iter().map(Result::is_ok)),
         ) {
-            // The nodes refuse a client that does not know a new replica yet.
+            // The nodes reject a client whose topology lacks a new replica, so the topology is
+            // refreshed.
             self.client.refresh().await?;
             return Err(error);
         }
@@ -107,7 +113,8 @@ impl CopiesClient {
     }
 }
 
-/// Checks that more than half of the members, and all nodes that are copying the partition, have acknowledged.
+/// Checks that more than half of the members, and all nodes that are copying the partition, have
+/// acknowledged.
 fn check_majority(targets: &[Target], done: &[bool]) -> anyhow::Result<()> {
     let target = targets.first().context("no replica is up")?;
     let members = target.topology().members(target.partition()).count();

@@ -1,4 +1,5 @@
-//! All hooks. The first one moves and deletes data; the others only inform, and show what they receive.
+//! All hooks. The first one moves and deletes data; the others only inform, and show what they
+//! receive.
 
 use async_trait::async_trait;
 use clusterkit::event::{
@@ -30,7 +31,8 @@ impl Subscriber for Service {
         Ok(())
     }
 
-    /// Deletes nothing: `Cleanup` follows for stale replicas, and `Syncing` for those that are behind.
+    /// Deletes nothing: `Cleanup` follows for stale replicas, and `Syncing` for those that are
+    /// behind.
     async fn on_node_rejoin(&self, rejoined: Event<NodeRejoined>) -> HookResult {
         info!(node = %rejoined.node.id, offline = ?rejoined.offline_for(), "node rejoined");
         Ok(())

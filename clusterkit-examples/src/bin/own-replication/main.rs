@@ -6,8 +6,9 @@
 //! curl 127.0.0.1:28002/keys/user:1
 //! ```
 //!
-//! `storage` keeps the records in files, `replication` sends writes and copies partitions, and `hooks` connects both
-//! with the cluster. The manual's page "Your own replication" explains why no acknowledged write is lost.
+//! `storage` keeps the records in files, `replication` sends writes and copies partitions, and
+//! `hooks` connects both with the cluster. The manual's page "Your own replication" explains why no
+//! acknowledged write is lost.
 
 mod hooks;
 mod replication;

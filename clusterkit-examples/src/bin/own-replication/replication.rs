@@ -1,7 +1,9 @@
-//! Primary-backup replication: the primary sends each write to the write set, and a new replica copies the rest.
+//! Primary-backup replication: the primary sends each write to the write set, and a new replica
+//! copies the rest.
 //!
-//! A new replica misses no write, because of two orders on the primary. A write is stored *before* the write set is read.
-//! A page of a copy is read *after* the write set has the new replica. So each write is in a page, or is sent.
+//! A new replica misses no write, because the primary follows two ordering rules. A write is stored
+//! *before* the write set is read. A page of a copy is read *after* the write set includes the new
+//! replica. So each write is either in a page, or is sent to the new replica.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,9 +29,10 @@ use crate::storage::{Record, Storage};
 pub(crate) const PROTOCOL: &str = "records";
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Long, because a copy starts over after a timeout.
+/// The timeout of a page request. It is long, because a copy starts over after a timeout.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longer than the cluster takes to remove a failed node from the write set.
+/// The timeout of a write. It is longer than the cluster takes to remove a failed node from the
+/// write set.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
@@ -84,7 +87,8 @@ impl Service {
         replicated.context("a replica has not acknowledged the write")?
     }
 
-    /// Copies the partition of `change` from its primary. Writes that arrive meanwhile are merged with the pages.
+    /// Copies the partition of `change` from its primary. Writes that arrive meanwhile are merged
+    /// with the pages.
     pub(crate) async fn copy(&self, change: &PartitionChange) -> anyhow::Result<()> {
         let node = self.node.wait().await;
         let partition = change.partition;
@@ -122,9 +126,11 @@ impl Service {
                 after,
             } => {
                 let node = self.node.wait().await;
-                // From here on, this node sends every write to the new replica. So does every later primary.
+                // From here on, this node sends every write to the new replica. So does every later
+                // primary.
                 node.wait_for_epoch(epoch).await;
-                // The guard proves that this node had the partition, with all acknowledged writes, during the read.
+                // The guard proves that this node had the partition, with all acknowledged writes,
+                // during the read.
                 let page = node.guard(partition, |_| self.storage.page(partition, after));
                 page.await??
             }
@@ -160,10 +166,11 @@ async fn replicate(
     let request = Request::Store(partition, record);
     let mut acknowledged = BTreeSet::new();
     loop {
-        // The write set shrinks when a replica fails during the write. So both must come from the same topology.
+        // The write set shrinks when a replica fails during the write. So the `min_in_sync` check
+        // and the write set must use the same topology.
         let topology = node.topology();
         check_min_in_sync(node, &topology, partition)?;
-        // Not `replicas`, which lacks the nodes that are still copying.
+        // This must be `write_set`: `replicas` lacks the nodes that are still copying.
         let mut lacking: Vec<_> = topology.write_set(partition).collect();
         lacking.retain(|replica| {
             replica.id != *node.node_id() && !acknowledged.contains(&replica.raft_id)

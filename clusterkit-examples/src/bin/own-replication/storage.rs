@@ -1,7 +1,9 @@
-//! The application's storage: an append-only file of JSON lines for each partition, and all records in memory.
+//! The application's storage: an append-only file of JSON lines for each partition, and all records
+//! in memory.
 //!
-//! It stands for your database. Replication needs one thing of it: of two records with the same key, the higher
-//! [`Version`] wins, in whichever order they arrive.
+//! This module stands in for your database. Replication requires only one property of it: of two
+//! records with the same key, the one with the higher [`Version`] wins, in whichever order they
+//! arrive.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,10 +17,11 @@ use clusterkit::id::{Epoch, Incarnation, PartitionId};
 use clusterkit::options::ProgramStore;
 use serde::{Deserialize, Serialize};
 
-/// A page ends with the record that reaches this size.
+/// A page ends with the record that brings it to this size.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Orders the writes of a key: by the epoch of the primary, then by its process, then by a counter of that process.
+/// Orders the writes of a key: by the epoch of the primary, then by its process, then by a counter
+/// of that process.
 pub(crate) type Version = (Epoch, Incarnation, u64);
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -35,11 +38,12 @@ struct Partition {
     length: u64,
 }
 
-/// A partition, once it is loaded. Its lock is asynchronous, so that an abandoned request leaves the queue.
+/// A partition, once it is loaded. Its lock is asynchronous, so that a cancelled request stops
+/// waiting for the lock.
 type Slot = Arc<tokio::sync::Mutex<Option<Partition>>>;
 
-/// Loads a partition on its first use. By then the node holds the lock of the data directory, so no earlier process
-/// still writes.
+/// Loads a partition on its first use. By then the node holds the lock of the data directory, so no
+/// earlier process still writes.
 #[derive(Clone)]
 pub(crate) struct Storage {
     directory: PathBuf,
@@ -65,7 +69,7 @@ impl Storage {
         .await
     }
 
-    /// Stores those of `records` that are newer than the stored ones, durably.
+    /// Durably stores each of `records` that is newer than the stored record with the same key.
     pub(crate) async fn merge(&self, id: PartitionId, records: Vec<Record>) -> io::Result<()> {
         self.with(id, |partition, path| partition.merge(path, records))
             .await
@@ -138,7 +142,7 @@ impl Partition {
             content => content?,
         };
         let lines = content.split_inclusive(|byte| *byte == b'\n');
-        // A line without its end was being written during a crash.
+        // A line without a trailing newline was being written during a crash, and is ignored.
         for line in lines.filter(|line| line.ends_with(b"\n")) {
             let record: Record = serde_json::from_slice(line)?;
             partition.records.insert(record.key.clone(), record);
@@ -157,7 +161,8 @@ impl Partition {
             serde_json::to_writer(&mut lines, record)?;
             lines.push(b'\n');
         }
-        // Not in append mode, in which Windows refuses to truncate.
+        // The file is not opened in append mode, because Windows refuses to truncate a file in that
+        // mode.
         let mut file = File::options()
             .create(true)
             .truncate(false)
@@ -179,7 +184,8 @@ impl Partition {
     }
 }
 
-/// By the label, the node detects records that were deleted or restored from a backup, and copies them again.
+/// The node uses the label to detect that the records were deleted or restored from a backup, and
+/// then copies them again.
 impl ProgramStore for Storage {
     fn read_label(&self) -> io::Result<Option<String>> {
         match fs::read_to_string(self.directory.join("label")) {

@@ -84,7 +84,8 @@ impl Writer {
     }
 }
 
-/// Delays the end of each copy until writes to its partition have been acknowledged that were in none of its pages.
+/// Delays the end of each copy until its partition has acknowledged writes that were in none of the
+/// copied pages.
 struct SlowCopies {
     hooks: Arc<dyn Subscriber>,
     service: Service,
@@ -182,7 +183,7 @@ async fn no_write_is_acknowledged_below_min_in_sync() {
     let partition = PartitionId(0);
 
     cluster.kill(primary % 3 + 1).await;
-    // This write waits for the dead replica, until that leaves the write set.
+    // This write waits for the dead replica, until that replica leaves the write set.
     let in_flight = service.write(
         partition,
         node.topology().epoch(),

@@ -1,4 +1,5 @@
-//! A sharded work queue on typed calls: `sdk` declares them, and `rules` applies them. Run it with `clusterkit dev -- queue`.
+//! A sharded work queue on typed calls: `sdk` declares them, and `rules` applies them. Run it with
+//! `clusterkit dev -- queue`.
 
 mod rules;
 mod sdk;

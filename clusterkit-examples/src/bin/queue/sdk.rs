@@ -1,4 +1,5 @@
-//! The calls of the queue. In a real project, this file is the SDK: a crate that needs only `clusterkit-client` and serde.
+//! The calls of the queue. In a real project, this file is the SDK: a crate that needs only
+//! `clusterkit-client` and serde.
 
 use clusterkit_client::typed::{TypedCommand, TypedQuery};
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,8 @@ impl TypedCommand for Job {
     }
 }
 
-/// Takes jobs from one partition, each with its receipt. Those that are not acknowledged in time return to the queue.
+/// Takes jobs from one partition, each with its receipt. Jobs that are not acknowledged in time
+/// return to the queue.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) max: usize,

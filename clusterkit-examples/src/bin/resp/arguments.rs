@@ -1,5 +1,6 @@
-//! Parses the arguments of a command with keys into a [`Command`] for `state`. Where a command of version 0 has the
-//! same effect, it is preferred, because it also works during a rolling upgrade.
+//! Parses the arguments of a command with keys into a [`Command`] for `state`. If a command of
+//! state version 0 has the same effect, that command is preferred, because it also works during a
+//! rolling upgrade.
 
 use bytes::Bytes;
 
@@ -130,7 +131,8 @@ impl Options {
     }
 }
 
-/// Interprets `time` by the `name` of its command or option: `p...` has milliseconds, and `...at` is absolute.
+/// Interprets `time` by the `name` of its command or option: `p...` has milliseconds, and `...at`
+/// is absolute.
 fn expiry(spec: &Spec, name: &[u8], time: i64) -> Result<Expiry, Reply> {
     let unit_ms = if name.starts_with(b"p") { 1 } else { 1_000 };
     match time.checked_mul(unit_ms) {

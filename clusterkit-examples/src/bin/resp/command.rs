@@ -1,4 +1,5 @@
-//! The table of commands; `arguments` parses those with keys. Errors have Valkey's words, because clients compare them.
+//! The table of commands; `arguments` parses the commands that have keys. Errors use Valkey's
+//! wording, because clients match on it.
 
 use bytes::Bytes;
 use resp_rs::cluster::hash_slot;
@@ -8,7 +9,7 @@ use super::protocol::{Reply, shown};
 /// What `COMMAND` tells clients about a command, so that they can find its keys.
 pub(super) struct Spec {
     pub(super) name: &'static str,
-    /// The number of words, with the name. A negative one is a minimum.
+    /// The number of words, including the name. A negative value is a minimum.
     arity: i8,
     keys: Keys,
 }

@@ -1,5 +1,5 @@
-//! Serves clients. A [`Connection`] works in rounds: it takes the requests that have arrived, runs those of all
-//! partitions at the same time, and replies in the order of the requests.
+//! Serves clients. A [`Connection`] works in rounds: it takes the requests that have arrived, runs
+//! those of all partitions at the same time, and replies in the order of the requests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,10 +29,12 @@ use super::transaction::Transaction;
 const CONNECTIONS_MAX: usize = 4_096;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The longest `WAIT`. A follower that does not respond has left the in-sync replica set long before.
+/// The longest `WAIT`. A follower that does not respond has left the in-sync replica set long
+/// before.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Unauthenticated clients must not fill the memory. This leaves room for a password.
+/// The largest request before authentication. Unauthenticated clients must not exhaust the memory,
+/// but must be able to send a password.
 const UNAUTHENTICATED_MAX_BYTES: usize = 16 << 10;
 
 /// Accepts clients. Dropping the future closes their connections.
@@ -42,7 +44,7 @@ pub(super) async fn serve(
     listener: Box<dyn Listener>,
     password: Option<PasswordCheck>,
 ) -> ! {
-    // The node needs files too.
+    // The node itself needs file descriptors too.
     let limit = CONNECTIONS_MAX.min(network.open_file_limit().unwrap_or(usize::MAX) / 4);
     let store = Arc::new(Store::new(node));
     let prober = Arc::new(Prober::new(network));
@@ -87,8 +89,9 @@ struct Connection {
     output: Vec<u8>,
     is_resp3: bool,
     writes: Writes,
-    /// Refusals, each with the amount of input that had arrived by then. A refusal applies to all of that input, or the
-    /// client's retry would overwrite a later write of its pipeline.
+    /// The last rejection by each partition, with the amount of input that had arrived by then. The
+    /// rejection applies to all of that input. Otherwise the client's retry would overwrite a later
+    /// write of its pipeline.
     refused: BTreeMap<PartitionId, (Failure, u64)>,
 }
 
@@ -108,7 +111,7 @@ impl Round {
 /// A request that waits for its turn to be answered.
 enum Pending {
     Keyed(Route),
-    /// The replies of the partition fill the gaps.
+    /// A transaction. The replies from the partition fill the `None` entries.
     Transaction(Route, Vec<Option<Reply>>),
     Keyless(&'static Spec, Vec<Bytes>),
     Keyspace(&'static Spec, Vec<Bytes>),
@@ -142,7 +145,8 @@ impl Connection {
         self.send(last_reply).await?;
         self.flush().await?;
         self.writer.shutdown().await?;
-        // Closing with unread input would reset the connection before the client has read that reply.
+        // Closing with unread input would reset the connection before the client has read that
+        // reply.
         let mut sink = tokio::io::sink();
         let draining = tokio::io::copy(&mut self.requests.reader, &mut sink);
         timeout(REPLY_TIMEOUT, draining).await?.map(drop)
@@ -187,7 +191,8 @@ impl Connection {
                 },
                 Action::Keyless(spec, words) => Pending::Keyless(spec, words),
                 Action::Keyspace(spec, words) => {
-                    // It runs after the groups, so they must not have later commands.
+                    // A keyspace command runs after the groups of the round, so the round ends
+                    // here: the groups must not contain later commands.
                     round.pending.push(Pending::Keyspace(spec, words));
                     break;
                 }

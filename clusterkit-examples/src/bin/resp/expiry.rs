@@ -1,4 +1,5 @@
-//! [`Expiry`]: the lifetime that a command gives a key. `state` resolves it with the time of the operation.
+//! [`Expiry`]: the lifetime that a command gives a key. `state` resolves it with the time of the
+//! operation.
 
 use clusterkit_replica::UnixMillis;
 use serde::{Deserialize, Serialize};

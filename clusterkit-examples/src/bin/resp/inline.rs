@@ -1,4 +1,5 @@
-//! Splits an inline request into words: a line as typed into `nc`, or as sent by a health check. `protocol` reads the line.
+//! Splits an inline request into words: a line as typed into `nc`, or as sent by a health check.
+//! `protocol` reads the line.
 
 use bytes::Bytes;
 
@@ -7,7 +8,8 @@ pub(super) fn split(line: &[u8]) -> Result<Vec<Bytes>, &'static str> {
     let mut rest = line.trim_ascii();
     while !rest.is_empty() {
         let (word, after) = first_word(rest).ok_or("unbalanced quotes in request")?;
-        // A web page can make a browser post to this port. The lines of the body must not run as commands.
+        // A web page can make a browser post to this port. The lines of the body must not run as
+        // commands.
         if words.is_empty() && matches!(&word.to_ascii_lowercase()[..], b"post" | b"host:") {
             return Err("this port does not serve HTTP");
         }

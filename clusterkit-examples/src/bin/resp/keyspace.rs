@@ -1,4 +1,5 @@
-//! The commands for all keys of a node. They cover the slots that it serves, so cluster clients send them to every primary.
+//! The commands for all keys of a node. They cover the slots that it serves, so cluster clients
+//! send them to every primary.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -9,7 +10,8 @@ use super::state::{Command, Strings, integer};
 use super::store::{Store, Writes};
 use super::{glob, slots};
 
-/// Matching can take the length of the pattern times that of the key, while all other clients wait.
+/// The longest pattern. Matching can take time proportional to the pattern's length times the key's
+/// length, while all other clients wait.
 const PATTERN_MAX_BYTES: usize = 1 << 10;
 
 /// Valkey's default for the `COUNT` of `SCAN`.
@@ -73,7 +75,8 @@ async fn scan(store: &Store, cursor: &[u8], options: &[Bytes]) -> Result<Reply, 
 #[derive(Default)]
 struct Page {
     keys: Vec<Reply>,
-    /// The next partition, or 0 at the end. A hash map has no order in which to resume within a partition.
+    /// The next partition, or 0 at the end. A page has whole partitions, because a hash map has no
+    /// order in which to resume within a partition.
     cursor: u32,
 }
 

@@ -1,8 +1,9 @@
 //! A replicated store for unchanged Valkey and Redis cluster clients. The manual has its guide.
 //!
-//! It shows a service that is not HTTP, with a custom hash. `protocol` reads a request, `session` decides what it
-//! means, and `connection` sorts a pipeline by partition. `store` commits the commands of a partition together, and `state`
-//! applies them. `slots` tells clients where their keys are.
+//! It shows a service that is not HTTP, with a custom hash. `protocol` reads a request, `session`
+//! decides what it means, and `connection` sorts a pipeline by partition. `store` commits the
+//! commands of a partition together, and `state` applies them. `slots` tells clients where their
+//! keys are.
 
 mod arguments;
 mod command;

@@ -1,4 +1,5 @@
-//! The bytes of RESP: [`Requests`] from a client, and each [`Reply`] in version 2 or 3 of the protocol.
+//! The bytes of RESP: [`Requests`] from a client, and each [`Reply`] in version 2 or 3 of the
+//! protocol.
 
 use std::fmt::Display;
 
@@ -10,22 +11,23 @@ use tokio::io::{AsyncReadExt as _, ReadHalf};
 
 use super::inline;
 
-/// The largest request. Two of them must fit into one operation, which may have 8 MiB.
+/// The largest request. Two such requests must fit into one operation, whose limit is 8 MiB.
 pub(super) const REQUEST_MAX_BYTES: usize = 1 << 20;
 
-/// An error repeats at most so much of the client's input.
+/// The maximum number of bytes of the client's input that an error message quotes.
 const SHOWN_MAX_BYTES: usize = 64;
 
 /// The size of a read and of a write, and of the buffers that an idle connection keeps.
 pub(super) const IO_BYTES: usize = 16 << 10;
 
-/// Many clients send a whole pipeline before they read a reply. A connection buffers this much of it.
+/// Many clients send a whole pipeline before they read a reply. A connection buffers this much of
+/// it.
 const READ_AHEAD_BYTES: usize = 32 << 20;
 
 /// The input of one connection.
 pub(super) struct Requests {
     pub(super) reader: ReadHalf<BoxStream>,
-    /// The size of all requests so far.
+    /// The total size of the requests that were taken so far.
     pub(super) consumed: u64,
     unparsed: Bytes,
     /// What has arrived after `unparsed`.
@@ -48,7 +50,8 @@ impl Requests {
 
     /// Waits for input. Returns false if none will come.
     pub(super) async fn read(&mut self) -> bool {
-        // An incomplete request is parsed again after each read, so the reads grow with it.
+        // An incomplete request is parsed again after each read, so the read size grows with the
+        // buffered input.
         self.arrived.reserve(self.buffered().max(IO_BYTES));
         matches!(self.reader.read_buf(&mut self.arrived).await, Ok(1..))
     }
@@ -58,8 +61,8 @@ impl Requests {
         std::future::pending().await
     }
 
-    /// Returns the words of the next request, if it is complete. An empty line has no words. After an error, the
-    /// connection is out of step.
+    /// Returns the words of the next request, if it is complete. An empty line has no words. After
+    /// an error, the start of the next request is unknown, so the connection is unusable.
     pub(super) fn take(&mut self, max_bytes: usize) -> Result<Option<Vec<Bytes>>, String> {
         let input = self.unparsed.slice(..self.unparsed.len().min(max_bytes));
         if let Some((words, length)) = parse(&input)? {
@@ -123,7 +126,7 @@ pub(super) enum Reply {
     Bulk(Bytes),
     Null,
     Array(Vec<Self>),
-    /// Keys and values in turn.
+    /// Alternating keys and values.
     Map(Vec<Self>),
 }
 
@@ -143,7 +146,8 @@ impl Reply {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
-    /// Appends this reply to `output`, and returns the elements that must follow it. All of them may not fit into memory.
+    /// Appends this reply to `output`, and returns the elements that must follow it. They are not
+    /// encoded here, because together they may not fit into memory.
     pub(super) fn encode(self, is_resp3: bool, output: &mut Vec<u8>) -> Vec<Self> {
         let mut line = |tag: &[u8], content: &[u8]| {
             for part in [tag, content, b"\r\n"] {

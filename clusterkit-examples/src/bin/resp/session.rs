@@ -1,5 +1,5 @@
-//! [`Session`]: decides what a request means after the earlier ones of its connection, such as `AUTH` and `MULTI`.
-//! `connection` carries out the resulting [`Action`].
+//! [`Session`]: decides what a request means after the earlier ones of its connection, such as
+//! `AUTH` and `MULTI`. `connection` carries out the resulting [`Action`].
 
 use std::mem::{replace, take};
 use std::sync::Arc;
@@ -18,7 +18,9 @@ pub(super) struct Session {
     password: Option<PasswordCheck>,
     is_authenticated: bool,
     mode: Mode,
-    /// `WATCH` is refused, but a client may send its transaction without reading the error. That must not commit unguarded.
+    /// Whether the client has sent `WATCH`. That command is rejected, but a client may send its
+    /// transaction without reading the error. Such a transaction must not commit without the check
+    /// that the client expects.
     expects_watch: bool,
 }
 
@@ -149,7 +151,8 @@ impl Session {
         Ok(())
     }
 
-    /// Checks the arguments of `HELLO`. The protocol changes later, when the earlier replies have been sent.
+    /// Checks the arguments of `HELLO`. The protocol changes later, when the earlier replies have
+    /// been sent.
     fn hello(&mut self, spec: &Spec, arguments: &[Bytes]) -> Result<(), Reply> {
         let mut options = match arguments {
             [] => arguments,

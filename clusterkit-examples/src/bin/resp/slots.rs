@@ -20,13 +20,15 @@ pub(super) const SERVICE: &str = "resp";
 
 const SLOT_BITS: u32 = 14;
 
-/// Longer than a failover, and shorter than the 5 s after which common clients send a request again.
+/// The timeout of a reply. It is longer than a failover, and shorter than the 5 s after which
+/// common clients resend a request.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Gives each partition a range of slots, so that clients, nodes and `clusterkit locate` agree on every key.
+/// Gives each partition a range of slots, so that clients, nodes and `clusterkit locate` agree on
+/// every key.
 #[derive(Debug)]
 pub(super) struct SlotHasher;
 
@@ -80,7 +82,7 @@ pub(super) async fn find_primary(cluster: &ClusterKit, partition: PartitionId) -
     }
 }
 
-/// Finds dead primaries before the cluster has replaced them. It is locked during a probe.
+/// Detects dead primaries before the cluster has replaced them. The mutex is held during a probe.
 pub(super) struct Prober(Mutex<Arc<dyn Network>>);
 
 impl Prober {
@@ -88,8 +90,9 @@ impl Prober {
         Self(Mutex::new(network))
     }
 
-    /// Waits until every primary accepts connections. A client that has lost its connection fetches the slots and
-    /// retries at once, and would otherwise spend all its attempts on the dead node before the failover.
+    /// Waits until every primary accepts connections. A client that has lost its connection fetches
+    /// the slots and retries at once, and would otherwise spend all its attempts on the dead node
+    /// before the failover.
     pub(super) async fn await_primaries(&self, cluster: &ClusterKit) {
         let Ok(network) = self.0.try_lock() else {
             // One probe serves all clients.
@@ -116,7 +119,8 @@ async fn probe(topology: &Topology, network: &dyn Network) -> Option<()> {
     Some(())
 }
 
-/// Returns the nodes that have slots. Clients refuse a cluster with a gap, so this node stands in for missing primaries.
+/// Returns the nodes that have slots. Clients refuse a cluster with a gap, so this node stands in
+/// for missing primaries.
 fn primaries(topology: &Topology) -> Vec<(&Node, Vec<RangeInclusive<u32>>)> {
     let first_slot = |partition: u32| (partition << SLOT_BITS).div_ceil(topology.partition_count());
     let slots_of = |node: &Node| {

@@ -10,11 +10,13 @@ use serde::{Deserialize, Serialize};
 use super::expiry::{Condition, Expiry, is_before};
 use super::protocol::Reply;
 
-/// No command sees an expired key, so the timer can wait and delete many at once. Writes wait for it, hence the limit.
+/// The delay of the purge timer. No command sees an expired key, so the timer can wait and delete
+/// many keys at once. Writes wait for a purge, so `PURGE_MAX_KEYS` limits its size.
 const PURGE_DELAY_MS: u64 = 100;
 const PURGE_MAX_KEYS: usize = 1_000;
 
-/// `APPEND` copies the value, which may grow to the size of a request.
+/// The largest value that `APPEND` produces, which is the size of the largest request. There is a
+/// limit because `APPEND` copies the whole value.
 const APPEND_MAX_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -23,7 +25,8 @@ pub(super) struct Strings {
     expiries: Timers<Bytes>,
 }
 
-/// Commands are stored in the WAL, so a released variant never changes. A new one needs a [version](Self::version).
+/// A command that every replica applies. Commands are stored in the WAL, so a released variant
+/// never changes. A new variant needs a [version](Self::version).
 #[derive(Serialize, Deserialize)]
 pub(super) enum Command {
     /// A read between the writes of a pipeline. Most other reads do not enter the log.
@@ -42,7 +45,7 @@ pub(super) enum Command {
         key: Bytes,
         ttl_ms: i64,
     },
-    /// Deletes at most so many expired keys.
+    /// Deletes at most this many expired keys.
     Purge(usize),
     /// `SET` with any of its options.
     Replace {
@@ -72,7 +75,8 @@ pub(super) enum Query {
 }
 
 impl Command {
-    /// Returns the first [`State::VERSION`] that has this command. A replica of an older build would halt at it.
+    /// Returns the first [`State::VERSION`] that has this command. A replica of an older build
+    /// would halt at it.
     pub(super) const fn version(&self) -> u32 {
         match self {
             Self::Query(Query::Get(_) | Query::GetAll(_) | Query::Exists(_) | Query::Ttl(_))
@@ -146,8 +150,9 @@ impl State for Strings {
 }
 
 impl Strings {
-    /// Returns the replies to `commands`, unless they must pass through the log. That holds for a key that has expired but
-    /// is still there: an earlier `EXPIRE` may be in flight, and would bring it back.
+    /// Returns the replies to `commands`, or `None` if they must go through the log. A read must do
+    /// so if its key has expired but is not purged yet: an earlier `EXPIRE` may be in flight, and
+    /// would bring the key back.
     pub(super) fn read(&self, commands: &[Command], now: UnixMillis) -> Option<Vec<Reply>> {
         let is_current = |key: &Bytes| is_before(now, self.expiries.get(key));
         let read = |command: &Command| {
@@ -310,7 +315,8 @@ impl Strings {
         let old = self.expiry(&key, now);
         let new = expiry.resolve(old, now, "expire")?;
         if self.get(&key, now).is_none() {
-            // Replicas of version 0 purge an expired key here, and all must have the same data.
+            // Replicas of version 0 purge an expired key here, and all replicas must have the same
+            // data.
             self.delete(&key, now);
             return Ok(Reply::Integer(0));
         }

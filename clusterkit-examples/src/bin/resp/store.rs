@@ -1,7 +1,8 @@
 //! [`Store`]: runs the commands that one pipeline has for one partition, or says why it could not.
 //!
-//! The commands become one operation, so they keep their order. The operations of the connections that use a partition at
-//! the same moment go to `Replica::write_all` together, and their reads share one check of the lease.
+//! The commands become one operation, so they keep their order. The operations of the connections
+//! that use a partition at the same moment go to `Replica::write_all` together, and their reads
+//! share one check of the lease.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -27,7 +28,8 @@ pub(super) struct Store {
 struct Batch {
     /// The commands of each connection.
     operations: Vec<Vec<Command>>,
-    /// The connections that have joined the first one.
+    /// The channels for the outcomes of the connections that have joined the batch after the first
+    /// one.
     joined: Vec<oneshot::Sender<Outcome>>,
 }
 
@@ -87,7 +89,8 @@ impl Store {
         self.node.cluster()
     }
 
-    /// Refuses a command that some node cannot apply. The engine would refuse its whole operation, with the other commands of the pipeline.
+    /// Rejects a command that some node cannot apply. The engine would otherwise reject the whole
+    /// operation, including the other commands of the pipeline.
     pub(super) fn check_version(&self, command: &Command) -> Result<(), Reply> {
         let needed = command.version();
         if needed > 0 && needed > self.cluster().application_version() {
@@ -114,8 +117,9 @@ impl Store {
         Err(Reply::Error(format!("CLUSTERDOWN {reason}")))
     }
 
-    /// Waits until `count` followers have all of `writes`, and returns how many have them. Removes the writes that every
-    /// follower has, so that the next `WAIT` of the connection looks only at later ones.
+    /// Waits until `count` followers have all of `writes`, and returns how many have them. Removes
+    /// the writes that every follower has, so that the next `WAIT` of the connection looks only at
+    /// later ones.
     pub(super) async fn wait(&self, writes: &mut Writes, count: usize, timeout: Duration) -> usize {
         let each = |count| {
             let counting = writes.iter().map(move |(partition, position)| {
@@ -126,7 +130,7 @@ impl Store {
         };
         let mut holders = each(count).await;
         if writes.len() > 1 {
-            // Further followers may have got a write while another partition was awaited.
+            // More followers may have received a write during the wait for another partition.
             holders = each(0).await;
         }
         let topology = self.cluster().topology();
@@ -152,7 +156,7 @@ impl Store {
         if let Some(outcome) = joined {
             return outcome.await.unwrap_or_else(|_| Err(Failure::unknown()));
         }
-        // The other connections that have input get their turn, and can join.
+        // Yield, so that other connections that have input can join the batch.
         tokio::task::yield_now().await;
         let Batch { operations, joined } = take(&mut *lock());
         // The box keeps the future small for the connections that only join a batch.
@@ -169,7 +173,8 @@ impl Store {
         own
     }
 
-    /// One timeout covers all steps: the other replies of the round wait too, and a client would repeat their writes.
+    /// Runs a batch. One timeout covers all steps, because the other replies of the round wait too,
+    /// and a client that times out would repeat their writes.
     async fn run(
         &self,
         partition: PartitionId,
@@ -179,7 +184,8 @@ impl Store {
         let mut may_write = !is_read;
         let running = async {
             match self.submit(partition, is_read, operations).await {
-                // This waits for a handover: after `CLUSTERDOWN`, some clients retry a pipeline out of order.
+                // Wait for the handover instead of replying `CLUSTERDOWN`, after which some clients
+                // retry a pipeline out of order.
                 Err(Error::NotPrimary { .. }) => {
                     may_write = false;
                     let primary = Box::pin(slots::find_primary(self.cluster(), partition));
@@ -229,7 +235,8 @@ impl Executed {
 }
 
 impl Batch {
-    /// Adds the commands of a connection. Returns `None` to the first one, which must run the batch.
+    /// Adds the commands of a connection. Returns `None` to the first connection, which must run
+    /// the batch.
     fn add(&mut self, commands: Vec<Command>) -> Option<oneshot::Receiver<Outcome>> {
         self.operations.push(commands);
         if self.operations.len() > 1 {

@@ -1,12 +1,14 @@
-//! [`Transaction`]: the commands between `MULTI` and `EXEC`. They stay in the connection's memory until `EXEC`, and then
-//! enter one operation together, so every replica applies all of them or none.
+//! [`Transaction`]: the commands between `MULTI` and `EXEC`. They stay in the connection's memory
+//! until `EXEC`, and then enter one operation together, so every replica applies all of them or
+//! none.
 
 use super::command::cross_slot;
 use super::protocol::Reply;
 use super::slots::Route;
 use super::state::Command;
 
-/// A transaction shares its operation, which may have 8 MiB, with the other requests of its round.
+/// The largest transaction. A transaction shares one operation, whose limit is 8 MiB, with the
+/// other requests of its round.
 const TRANSACTION_MAX_BYTES: u64 = 4 << 20;
 
 #[derive(Default)]

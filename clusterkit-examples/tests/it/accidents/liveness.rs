@@ -106,7 +106,7 @@ async fn by_default_a_primary_waits_beyond_the_repair_delay() {
         .status(|status| status.text.contains("waits for node-1"))
         .await;
     assert!(!status.text.contains("for at most"), "{}", status.text);
-    // A limited wait lasts at least 3 s.
+    // A wait with a timeout would last at least 3 s.
     let read = tokio::time::timeout(Duration::from_secs(5), site.has("a"));
     assert_eq!(read.await.ok(), None);
     site.start(&[1]).await;
@@ -191,7 +191,8 @@ async fn a_seed_of_an_unrelated_cluster_with_the_same_node_ids_is_only_a_warning
     let mut older = Site::form(1, Medium::Disk, |options| options).await;
     let mut site = Site::form(1, Medium::Disk, |options| options).await;
     site.stop(&[0]).await;
-    // A node that meets such a seed while it starts takes its directory for the wrong one.
+    // The seed is stopped, because a node that reaches such a seed while it starts concludes that
+    // it has the wrong data directory.
     older.stop(&[0]).await;
     let options = site.options(0).join(older.machines[0].port.address());
     site.machines[0].node = Some(site.launch(options).await.unwrap());
@@ -219,7 +220,8 @@ async fn waiters_leave_connections_for_the_holder_of_a_lock() {
             .await
             .unwrap()
     };
-    // As many as one address has connection slots. A quarter of them must be refused.
+    // There are as many waiting requests as one address has connection slots. A quarter of them
+    // must be rejected.
     let slots = OPEN_FILES / 8;
     let wait = |number| {
         post(format!(
@@ -246,7 +248,7 @@ async fn waiters_leave_connections_for_the_holder_of_a_lock() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_of_five_clocks_that_drift_together_are_outvoted() {
     let mut site = Site::form(5, Medium::Memory, |options| options).await;
-    // Between two comparisons, they gain less than the tolerance.
+    // Between two comparisons, the two clocks gain less than the tolerance.
     let begun = site.node().cluster().now();
     let status = site
         .status(|status| {

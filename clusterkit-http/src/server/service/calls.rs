@@ -1,4 +1,5 @@
-//! Serves a connection for typed calls: admits its requests, and passes those of each partition to the [`CallService`] together.
+//! Serves a connection for typed calls: admits its requests, and passes those of each partition to
+//! the [`CallService`] together.
 
 use std::future::{Ready, ready};
 use std::io;
@@ -28,13 +29,15 @@ use crate::server::budget::Share;
 use crate::server::message::Request;
 use crate::server::usage::{InFlight, Usage};
 
-/// What a call counts besides its input: about the memory that it takes while it runs.
+/// The bytes that a call is charged in addition to its input. This is about the memory that it uses
+/// while it runs.
 const CALL_BYTES: usize = 256;
 
-/// A batch takes further requests while it is smaller.
+/// Further requests are added to a batch as long as it is smaller than this.
 const BATCH_BYTES: usize = 512 << 10;
 
-/// The most bytes of requests, and of unsent answers, on one connection. A small body budget lowers both.
+/// The maximum total size of the requests, and of the unsent responses, on one connection. A small
+/// body budget lowers both limits.
 const REQUESTS_MAX_BYTES: usize = 128 << 20;
 const ANSWERS_MAX_BYTES: usize = 32 << 20;
 
@@ -48,7 +51,7 @@ pub(super) struct PendingCalls {
     pub(super) service: Arc<dyn CallService>,
 }
 
-/// Ends with the size of its requests.
+/// A running batch. Its output includes the total size of its requests.
 type Batch = Join<BoxFuture<'static, ()>, Ready<usize>>;
 
 struct Session<'a> {
@@ -60,14 +63,16 @@ struct Session<'a> {
     replies: CallReplies,
     /// The requests of the last read.
     arrived: Vec<CallRequest>,
-    /// With one batch that never ends: a set that has polled all of its futures reschedules its task, which wakes another thread.
+    /// The running batches, plus one dummy batch that never completes. Without the dummy, the set
+    /// would reschedule its task whenever it has polled all of its futures, which wakes another
+    /// thread.
     running: FuturesUnordered<Batch>,
-    /// The size of `arrived` and `running`.
+    /// The total size of the requests in `arrived` and `running`.
     bytes: usize,
     share: Share<'a>,
     /// Held while a batch runs, so that the connection is not evicted.
     in_flight: Option<InFlight>,
-    /// When the credentials were last checked, which requests cause.
+    /// When the credentials were last checked. Only incoming requests trigger a new check.
     checked_at: Instant,
     is_closing: bool,
 }
@@ -209,7 +214,8 @@ impl Session<'_> {
         }
     }
 
-    /// Makes room for `bytes` more. A request that is alone on its connection needs only the body budget.
+    /// Reserves memory for `bytes` more bytes of requests. The only request on a connection is
+    /// exempt from the connection's limit, and only has to fit in the body budget.
     fn admit(&mut self, bytes: usize) -> Result<(), CallRefusal> {
         if self.is_closing {
             return Err(CallRefusal::new(503, "the connection is closing"));

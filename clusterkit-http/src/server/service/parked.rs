@@ -1,4 +1,4 @@
-//! Responses that do not fit on a shared link, until the forwarding node fetches them.
+//! Holds the responses that do not fit on a shared link until the forwarding node fetches them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,8 @@ use crate::server::usage::InFlight;
 /// The parked responses of a server, by ticket and by the key of their caller.
 pub(super) struct Parked {
     responses: Mutex<BTreeMap<Ticket, Response<ResponseBody>>>,
-    /// The share of the reserved connection slots that fetches may take from peers.
+    /// Limits how many of the reserved connection slots, which are meant for peers, may be used to
+    /// fetch parked responses.
     reserved: Arc<Semaphore>,
 }
 
@@ -33,15 +34,16 @@ impl Parked {
         }
     }
 
-    /// Takes the response that `request` fetches. Returns an error, and keeps the response, if the slot of the
-    /// connection may not carry it.
+    /// Takes the parked response that `request` fetches. Returns an error, and keeps the response,
+    /// if the connection's slot may not be used for that response.
     pub(super) fn take<B>(
         &self,
         request: &hyper::Request<B>,
         caller: &Caller,
         in_flight: &mut InFlight,
     ) -> Option<Result<Response<ResponseBody>, ()>> {
-        // A client must not fetch through a node, with the node's key.
+        // A client must not fetch a response through a forwarding node, which would present the
+        // node's key.
         if request.uri().path() != link::PATH || request.headers().contains_key(FORWARDED) {
             return None;
         }
@@ -50,7 +52,8 @@ impl Parked {
         let mut responses = self.lock();
         let response = responses.get_mut(&key)?;
         if !in_flight.admit(RequestClass::Client) {
-            // The handler has run, so a response is worth a reserved slot, unless it may never end.
+            // The handler has already run, so its response may use a reserved slot, unless the
+            // response has no known length and may never end.
             let permit = Arc::clone(&self.reserved).try_acquire_owned().ok();
             in_flight.permit = permit.filter(|_| response.body().size_hint().exact().is_some());
             if in_flight.permit.is_none() {

@@ -1,4 +1,5 @@
-//! Serves a [`Link`]. The handler authorises and handles each request as any other.
+//! Serves a [`Link`]. The handler authorises and handles each request on the link like any other
+//! request.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,20 +31,22 @@ use crate::server::usage::{InFlight, Usage};
 /// An upgrade that the server has accepted. The link starts once hyper has sent the status 101.
 pub(super) struct PendingLink {
     pub(super) upgrade: OnUpgrade,
-    /// The RPC that has offered it. `None`: forwarded requests share the link.
+    /// The RPC that offered the upgrade. `None` for a shared link, which carries forwarded
+    /// requests.
     pub(super) rpc: Option<Request>,
-    /// The runtime that serves it.
+    /// The runtime that serves the link.
     pub(super) runtime: Handle,
 }
 
-/// What a handler has made of a request.
+/// The result of handling a request.
 enum Outcome {
     Whole(Response<Bytes>),
     Stream(Response<ResponseBody>),
     Failed,
 }
 
-/// A request until its response is sent, or the client cancels it. Dropping it ends the handler and a parked response.
+/// The state of a request until its response is sent or the client cancels it. Dropping it aborts
+/// the handler and discards any parked response.
 struct Running<'a> {
     parked: &'a Parked,
     ticket: Option<Ticket>,
@@ -55,7 +58,7 @@ struct Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         if let Some(ticket) = &self.ticket {
-            // The application's body is dropped without the lock.
+            // The application's response body is dropped after the lock has been released.
             let _unfetched = self.parked.lock().remove(ticket);
         }
     }
@@ -107,7 +110,7 @@ pub(super) async fn serve(
     move_socket_here(session.link.flush()).await?;
     if let Some(mut rpc) = pending.rpc {
         let body = std::mem::take(&mut rpc.body);
-        // The budget had room for it when it arrived.
+        // The result is ignored, because the budget had room for the body when it arrived.
         session.arriving.grow(body.len());
         session.heads.insert(link::RPC_IDS.start, rpc.clone());
         session.start(link::RPC_IDS.start, rpc, body);
@@ -133,7 +136,8 @@ pub(super) async fn serve(
         }
     }
     if !is_shared {
-        // Nothing reads a pooled link, unless an RPC is on its way.
+        // The client reads from a pooled link only during an RPC, so send a refusal for any RPC
+        // that may be on its way.
         session.refuse(link::RPC_IDS.start);
         return session.link.flush().await;
     }
@@ -202,7 +206,8 @@ impl Session<'_> {
             // The connection may have closed.
             let _ = outcomes.send((id, outcome));
             if is_parked {
-                // The client may have lost power.
+                // Discard the parked response after a timeout, because the client may have lost
+                // power and never fetch it.
                 sleep(shared.limits.write_stall_timeout).await;
                 let _ = outcomes.send((id, Outcome::Failed));
             }
@@ -225,7 +230,7 @@ impl Session<'_> {
         match outcome {
             Outcome::Whole(mut response) => {
                 if !self.is_shared && response.status().is_success() {
-                    // They would outweigh the response to a heartbeat.
+                    // The headers would be larger than the response to a heartbeat itself.
                     response.headers_mut().clear();
                 }
                 output.response(id, &response);

@@ -85,8 +85,8 @@ pub(crate) fn finish(
     converted
 }
 
-/// Sets [`NO_EFFECT`] on a response with status 429 or 503 that lacks it. `is_own` is false for a relayed response, which
-/// may be a proxy's.
+/// Sets [`NO_EFFECT`] on a response with status 429 or 503 that lacks it. `is_own` is false for a
+/// relayed response, which may be a proxy's.
 pub(crate) fn mark_refusal(status: u16, headers: &mut HeaderMap, is_own: bool) {
     if matches!(status, 429 | 503) {
         let value = HeaderValue::from_static(if is_own { "1" } else { "0" });
@@ -94,7 +94,7 @@ pub(crate) fn mark_refusal(status: u16, headers: &mut HeaderMap, is_own: bool) {
     }
 }
 
-/// Returns the response to a client whose connection has a reserved slot.
+/// Returns the 503 response for a client whose connection only got a reserved slot.
 pub(super) fn overloaded() -> Box<Response> {
     let response = Response::text(503, "this node is at its connection limit\n");
     Box::new(

@@ -1,4 +1,4 @@
-//! The control plane of the model: the rules of core for one partition, in short.
+//! The control plane of the model: a short version of core's rules for one partition.
 
 use super::*;
 
@@ -75,7 +75,8 @@ impl World {
         });
     }
 
-    /// Counts `node` as live again. `is_new`: as a new process, whose start is now in the log.
+    /// Counts `node` as live again. With `is_new`, it returns as a new process, whose start is now
+    /// in the log.
     pub(super) fn mark_up(&mut self, node: usize, is_new: bool) {
         if is_new {
             self.mark_down(node);

@@ -1,21 +1,24 @@
-//! Gives the replicas of the model flaws, in any combination, and ends each one as the table of `condition` says.
+//! Gives the replicas of the model flaws, in any combination, and ends each one as the table of
+//! `condition` says.
 //!
-//! The nodes act only on their [`Condition`]. The checks compare that with what is true of their data.
+//! The nodes act only on their [`Condition`]. The checks compare that condition with the true state
+//! of their data.
 
 use super::*;
 use crate::protocol::condition::{Condition, End, Lead};
 
-/// The percentage of steps in which a flaw begins, and of those in which each flaw of a node may end.
+/// The percentage of steps in which a flaw begins. `END_PERCENT` is the percentage of steps in
+/// which each flaw of a node may end.
 const BEGIN_PERCENT: u32 = 8;
 const END_PERCENT: u32 = 6;
 
 /// Which flaws a schedule has.
 #[derive(Clone, Copy)]
 pub(super) enum Flaws {
-    /// Only those that crashes and catch-up bring.
+    /// Only the flaws that result from crashes and catch-up.
     Natural,
     All,
-    /// All, but the conditions overlook this one. The checks must notice that.
+    /// All flaws, but the conditions overlook the given flaw. The checks must notice that.
     Overlooking(Flaw),
 }
 

@@ -131,7 +131,7 @@ fn a_new_process_continues_after_its_cursor() {
     };
     let again = call(&log[1], 20, 25, DONE);
     assert_eq!(rest(1, vec![again]), Ok(()));
-    // An older cursor repeats more.
+    // With an older cursor, more events may be redelivered.
     assert_eq!(rest(0, vec![call(&log[0], 10, 15, DONE), again]), Ok(()));
     assert_eq!(
         rest(1, vec![call(&log[0], 10, 15, DONE), again]),
@@ -336,8 +336,8 @@ fn calls_of_crashing_nodes_pass_and_spoiled_calls_fail() {
         let expected = match rng.below(4) {
             0 => {
                 last.calls.remove(at);
-                // An earlier process may have delivered the event. Otherwise it is lost, or a later
-                // event comes too early.
+                // An earlier process may have delivered the event. Otherwise the event is lost, or
+                // a later event comes too early.
                 None
             }
             1 => {
@@ -365,8 +365,8 @@ fn calls_of_crashing_nodes_pass_and_spoiled_calls_fail() {
         let told_before = processes.len() > 1;
         let checked = run_checker(&log, &processes);
         match expected {
-            // A rejoin hook that does not end delays partitions too, and one of those may be
-            // reported first.
+            // A rejoin hook that does not end also delays the hooks of partitions, and that
+            // violation may be reported first.
             Some("hook-overlap") if matches!(spoiled.told, HookEvent::Rejoined(..)) => {
                 let found = [broken("hook-overlap"), broken("rejoin-late")];
                 assert!(found.contains(&checked), "seed {seed}: {checked:?}");

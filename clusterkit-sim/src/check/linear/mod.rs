@@ -1,10 +1,12 @@
-//! Checks linearizability: one sequential order of all operations on a key must explain every response.
+//! Checks linearizability: one sequential order of all operations on a key must explain every
+//! response.
 //!
-//! The search is that of Wing and Gong with Lowe's memoization, in its forward form. It goes through the history once
-//! and keeps the set of all configurations that are possible so far. An operation is linearized only when a response
-//! requires it, so the search stops at the shortest prefix of the history that is not linearizable. Each key is checked
-//! on its own. An operation of unknown outcome may take effect at any time after its call, or never. A read that may be
-//! stale returns any state from before its response. `register` has the sequential specification.
+//! The search is that of Wing and Gong with Lowe's memoization, in its forward form. It goes
+//! through the history once and keeps the set of all configurations that are possible so far. An
+//! operation is linearized only when a response requires it, so the search stops at the shortest
+//! prefix of the history that is not linearizable. Each key is checked on its own. An operation of
+//! unknown outcome may take effect at any time after its call, or never. A read that may be stale
+//! returns any state from before its response. `register` has the sequential specification.
 
 mod bits;
 mod register;
@@ -37,8 +39,8 @@ pub enum Linear {
     Undecided(Vec<Arc<str>>),
 }
 
-/// Checks `history`, in which all keys are initially absent, with at most `limit` steps per key. A step examines one
-/// configuration.
+/// Checks `history`, in which all keys are initially absent, with at most `limit` steps per key. A
+/// step examines one configuration.
 ///
 /// # Errors
 /// `linearizable`, with the key, the last operation of the shortest prefix that no order explains,
@@ -68,7 +70,8 @@ struct Impossible<'a> {
     last: &'a ClientOperation,
     /// The possible states before the last operation.
     before: BTreeSet<Register>,
-    /// The other operations that matter: the ended ones, latest last, then the running ones.
+    /// The other relevant operations: first the completed ones, with the latest last, and then the
+    /// running ones.
     others: Vec<&'a ClientOperation>,
     /// Number of operations that ended in the prefix.
     ended: usize,
@@ -135,11 +138,11 @@ enum Step {
     Return,
 }
 
-/// One possible course of the history so far.
+/// A configuration of the search: one possible linearization of the history so far.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Situation {
     register: Register,
-    /// The running operations of each kind that are already placed in the order.
+    /// The running operations of each kind that are already linearized.
     did: Bits,
     told: Bits,
     may: Bits,
@@ -166,7 +169,8 @@ impl Situation {
         self.set(part.kind).has(part.slot)
     }
 
-    /// Returns the situation after `part` is placed, or `None` if it does not fit.
+    /// Returns the situation after `part` is linearized, or `None` if `part` cannot take effect in
+    /// this state.
     fn after(&self, part: &Part<'_>) -> Option<Self> {
         let register = self.register.after(part.operation)?;
         let mut next = self.clone();
@@ -175,7 +179,8 @@ impl Situation {
         Some(next)
     }
 
-    /// Places all running reads whose response is the current state. A later place cannot be better.
+    /// Linearizes all running reads whose response matches the current state. Linearizing them
+    /// later cannot be better.
     fn settle(&mut self, parts: &[Part<'_>], open: &[usize]) {
         for part in open.iter().map(|&number| &parts[number]) {
             let is_told = part.kind == Kind::Told && !self.told.has(part.slot);
@@ -187,8 +192,8 @@ impl Situation {
 }
 
 /// A set of situations without redundant ones. Of two situations with the same state and the same
-/// writes, one is redundant if it has used at least the same unknown writes and placed no other
-/// reads.
+/// linearized writes, one is redundant if it has used at least the other's writes of unknown
+/// outcome, and has linearized no read that the other has not.
 #[derive(Default)]
 struct Situations(BTreeMap<(Register, Bits), Vec<(Bits, Bits)>>);
 
@@ -310,8 +315,8 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Returns the situations in which operation `number`, which ends here, is placed. They have
-    /// its slot free.
+    /// Returns the situations in which operation `number`, which returns at this step, is
+    /// linearized. In these situations, the operation's slot is free again.
     fn give_place(
         &self,
         number: usize,
@@ -390,11 +395,12 @@ fn seat(parts: &mut [Part<'_>], steps: &[(Step, usize)]) -> usize {
     slots
 }
 
-/// Finds the operations of unknown outcome that the search can skip, because no response or condition
-/// mentions their value. A history that has an order with them has one without them.
+/// Finds the operations of unknown outcome that the search can skip, because no response or
+/// condition mentions their value. A history that is linearizable with these operations is also
+/// linearizable without them.
 struct Needless {
     values: BTreeSet<Value>,
-    /// Whether a response or condition may mean a value that it does not name.
+    /// Whether a response or condition may refer to a value without naming it.
     is_blurred: bool,
 }
 

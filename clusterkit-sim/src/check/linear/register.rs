@@ -1,8 +1,9 @@
 //! [`Register`]: the sequential object that a linearizable key behaves like, one value with its
 //! version.
 //!
-//! The version of a write stays open if its response did not name it. The first response that shows a
-//! version for the value decides it. It must be greater than every earlier version.
+//! The version of a write stays unknown if its response did not name it. The first response that
+//! shows a version for the value determines that version, which must be greater than every earlier
+//! version.
 
 use std::fmt;
 
@@ -55,7 +56,8 @@ impl Register {
         })
     }
 
-    /// Returns the state with what the response `seen` adds, or `None` if the response contradicts it.
+    /// Returns the state, refined by what the response `seen` reveals, or `None` if the response
+    /// contradicts the state.
     fn shows(self, seen: Seen) -> Option<Self> {
         let (value, version) = match seen {
             Seen::Unsaid => return Some(self),
@@ -78,7 +80,7 @@ impl Register {
         }
     }
 
-    /// Returns true if the condition is certainly met, also while the version is open.
+    /// Returns true if the condition is certainly met, even if the version is still unknown.
     fn surely_is(self, expected: Precondition) -> bool {
         match expected {
             Precondition::Absent => self.value.is_none(),

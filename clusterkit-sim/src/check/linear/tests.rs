@@ -1,5 +1,5 @@
 //! Compares the search with known verdicts: histories written by hand, histories of a correct
-//! object, and spoiled histories that a reference checks by trying every order.
+//! object, and corrupted histories that a reference checks by trying every order.
 
 use std::time::Duration;
 
@@ -125,7 +125,7 @@ fn compare_and_set_compares_the_present_value() {
         swap(Precondition::Version(version(4)), 3, 4, written(6)),
         swap(Precondition::Value(Value(3)), 4, 6, written(9)),
     ]);
-    // Both cannot have found the key absent.
+    // The two operations cannot both have found the key absent.
     breaks(&[first, swap(Precondition::Absent, 2, 2, written(5))], 3);
     // The two answers contradict each other about the version.
     breaks(
@@ -143,7 +143,8 @@ fn compare_and_set_compares_the_present_value() {
         ],
         3,
     );
-    // An unknown write has one version. The first response that shows it decides which.
+    // A write of unknown outcome has only one version. The first response that shows the write
+    // determines that version.
     let lost = (ClientCall::Write(Value(7)), 2, 3, Outcome::Unknown);
     holds(&[
         first,
@@ -285,7 +286,8 @@ fn shortest(all: &[Planned], violation: &Violation) {
     let end = u64::try_from(violation.at.as_millis()).unwrap();
     let mut before: Vec<Planned> = all.iter().filter(|op| op.from <= end).cloned().collect();
     for op in &mut before {
-        // The search knows from the call on that an operation will fail, so it stays failed here.
+        // The search knows from the time of the call that an operation will fail, so a failed
+        // operation stays failed here.
         if op.outcome != Outcome::Failed && op.to.is_some_and(|to| to >= end) {
             op.to = None;
             op.outcome = Outcome::Unknown;

@@ -1,4 +1,4 @@
-//! Checks histories written by hand, histories of a correct object, and spoiled ones.
+//! Checks histories written by hand, histories of a correct object, and corrupted histories.
 
 use super::super::history::{ClientCall, Response};
 use super::super::linear::{self, Linear};
@@ -152,7 +152,7 @@ fn the_final_value_is_the_last_acknowledged_one() {
     assert_eq!(rule_final(&maybe, &[Some(2)]), None);
 }
 
-/// Histories of a correct object pass. A spoiled history that fails here has no linear order
+/// Histories of a correct object pass. A corrupted history that fails here is not linearizable
 /// either.
 #[test]
 fn a_history_that_fails_here_is_never_linearizable() {

@@ -1,4 +1,5 @@
-//! Sends and delivers the segments of the [`Fabric`](super::Fabric), and opens, closes and resets its connections.
+//! Sends and delivers the segments of the [`Fabric`](super::Fabric), and opens, closes and resets
+//! its connections.
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, SocketAddr};
@@ -35,7 +36,7 @@ impl State {
             return;
         }
         for mut parcel in std::mem::take(&mut cut.held) {
-            // Each connection has its own timer for segments that were not acknowledged.
+            // Each connection has its own retransmission timer.
             parcel.at = self.now + self.rng.duration(Duration::ZERO..=RESEND.1);
             self.under_way.push(Reverse(parcel));
         }
@@ -56,7 +57,8 @@ impl State {
         machine.boot += 1;
         machine.silent = false;
         let boot = machine.boot;
-        // Senders to a process that has ended learn that now at the latest.
+        // Peers that still send to an earlier process on this host learn now, at the latest, that
+        // it has ended.
         self.reset_all(host);
         boot
     }
@@ -183,7 +185,7 @@ impl State {
         };
         self.send(connection, 1 - side, What::Segment(number, segment));
         if let Some(bytes) = copied {
-            // The copy uses its own connection, whose responses are ignored.
+            // The duplicate uses its own connection, whose responses are ignored.
             self.figures.duplicated += 1;
             let ghost = self.open(from, boot, to);
             self.segment(ghost, 0, Segment::Data(bytes));
@@ -270,7 +272,7 @@ impl State {
         waiting.accepted.push_back(connection);
         self.wake.extend(waiting.waker.take());
         self.send(connection, 0, What::Opened);
-        // Data may have arrived before the opening.
+        // Data may have arrived before the request to open the connection.
         self.take_in(connection, 1);
     }
 
@@ -293,7 +295,8 @@ impl State {
         }
         here.early.insert(number, segment);
         if here.gone {
-            // The connection may not be accepted yet, because its opening is still on its way.
+            // The connection may not be accepted yet, because the request to open it is still in
+            // flight.
             let early = side == 1 && here.boot == 0;
             let data = matches!(here.early.last_key_value(), Some((_, Segment::Data(_))));
             if !early && data {

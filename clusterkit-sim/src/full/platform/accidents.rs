@@ -1,4 +1,4 @@
-//! What people do to a platform on a bad day. None of it excuses a lost write.
+//! Accidents and operator mistakes on a platform. None of them excuses a lost write.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::{Rng, Unsynced, Violation};
 const START_MAX: Duration = Duration::from_millis(1_500);
 
 impl World {
-    /// Stores so many `megabytes`, which must then reach new pods within the grace period, while the clients keep working.
+    /// Stores `megabytes` of data and replaces all pods. The data must reach the new pods within
+    /// the grace period, while the clients keep working.
     pub(super) fn replace_loaded_pods(&mut self, megabytes: u32) -> Result<(), Violation> {
         self.pause(self.faults.ends_at().saturating_sub(self.now))?;
         self.store_bulk(megabytes)?;
@@ -36,7 +37,8 @@ impl World {
         self.await_ready()
     }
 
-    /// All pods crash in a loop, an undo starts one good pod, and the operator then gives the others the good image.
+    /// All pods are in a crash loop. A rollback starts one good pod, and the operator then gives
+    /// the other pods the good image.
     fn crash_late(&mut self, platform: Platform, delay: Duration) -> Result<(), Violation> {
         let pods = self.pods();
         for &index in &pods {
@@ -65,8 +67,9 @@ impl World {
         self.await_deleted()
     }
 
-    /// Scales a StatefulSet to any smaller size while it restarts a pod that stays, and then back. One pod is interrupted at
-    /// the end of its leave, if that costs no quorum.
+    /// Scales a StatefulSet down to a random size while it restarts a pod that stays, and then
+    /// scales it back up. One pod is interrupted at the end of its leave, if the quorum survives
+    /// that.
     fn apply_smaller(&mut self, rng: &mut Rng) -> Result<(), Violation> {
         let platform = Platform::StatefulSet;
         let pods = self.pods();
@@ -97,7 +100,8 @@ impl World {
         self.scale(platform, pods.len(), false)
     }
 
-    /// Kills a pod just after the end of its membership, or else sends SIGTERM just before it.
+    /// With `kills`, kills a pod just after its membership has ended. Otherwise sends the pod
+    /// SIGTERM just before its membership ends.
     fn interrupt_leave(&mut self, index: usize, kills: bool) -> Result<(), Violation> {
         let deadline = self.now + GRACE;
         while let Some(view) = self.nodes[index]

@@ -1,4 +1,5 @@
-//! A Deployment rolls the two `builds` out and back. The old one halts at the data of the new one, or crashes at its start.
+//! A Deployment rolls a new build out and back. The two builds are in the module `builds` of
+//! `tests/sim`. The old build halts at the data of the new build, or crashes when it starts.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ impl World {
         self.roll_forward()
     }
 
-    /// Returns the pod once it is ready.
+    /// Creates a pod with the new build, and returns its index once it is ready.
     fn create_upgraded_pod(&mut self) -> Result<usize, Violation> {
         let index = self.nodes.len();
         self.shared.upgraded().extend(u32::try_from(index + 1));
@@ -49,7 +50,8 @@ impl World {
         self.await_deleted()
     }
 
-    /// Rolls the old build out until a pod does not become ready. If that `is_forced`, the new pods are killed regardless.
+    /// Rolls the old build out until a pod does not become ready. With `is_forced`, the pods of the
+    /// new build are killed regardless.
     fn roll_back(&mut self, is_forced: bool) -> Result<(), Violation> {
         self.note(format_args!("platform: rolls back, forced: {is_forced}"));
         for pod in self.pods() {

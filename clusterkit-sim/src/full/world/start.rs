@@ -7,7 +7,7 @@ use crate::full::hooks::{CURSOR_FILE, Cursor, Notes, Recorder};
 use crate::full::profiles;
 use crate::full::program::{self, HTTP_PORT, Start};
 
-/// Number of first nodes that always stay in the lists of seeds.
+/// This many of the first nodes always stay in the seed lists.
 const FIRST_SEEDS: u32 = 3;
 
 impl World {

@@ -1,4 +1,5 @@
-//! Checks the view that each node publishes, after every turn. `oracle` compares the views of different nodes.
+//! Checks the view that each node publishes, after every turn. `oracle` compares the views of
+//! different nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +20,8 @@ use crate::{FaultKind, FaultSchedule, Violation};
 const TOKENS_EVERY: usize = 5;
 
 impl World {
-    /// Returns node `index` with its view. If it is or was the leader, also records how far it has
-    /// committed the log.
+    /// Returns node `index` with its view. If the node is or was the leader, also records how far
+    /// it has committed the log.
     pub(super) fn look_at_leader(&mut self, index: usize) -> Option<(ClusterKit, Arc<View>)> {
         let node = &mut self.nodes[index];
         let Some(cluster) = node.probe.cluster() else {
@@ -57,7 +58,8 @@ impl World {
         };
         let is_new = view.version != node.seen;
         let turn_of_it = self.turns.wrapping_add(index).is_multiple_of(TOKENS_EVERY);
-        // A process that stops ends its lease without a new view, and its successor follows within a few turns.
+        // A process that shuts down ends its lease without publishing a new view, and its successor
+        // follows within a few turns.
         let is_stopping = node.returns.is_some() || node.retired;
         if (is_new || turn_of_it || is_stopping) && !node.machine.is_paused() {
             let _entered = node.machine.enter();
@@ -120,7 +122,7 @@ impl World {
         });
         let known = self.committed.len();
         if view.state.last_event().0 > known as u64 && view.state.generation() == 0 {
-            // The numbers of events begin with 1, and have no gaps before a recovery.
+            // Event numbers begin at 1, and have no gaps until a recovery from a lost quorum.
             let (events, _) = view.state.events_after(EventSeq::default());
             let clocks_agree = self.clocks_agree();
             for event in events.iter().skip(known) {
@@ -136,7 +138,7 @@ impl World {
             }
             self.check_removals(known)?;
         }
-        // A node that is marked down shows that together with the event.
+        // The view of a node that is marked down shows the new status together with the event.
         self.nodes[index].known_since = known_since;
         if let Some(former) = former {
             self.check_replacement(index, former, me)?;
@@ -147,7 +149,7 @@ impl World {
         self.oracle.see(me, &view, changed, leader_waits, self.now)
     }
 
-    /// Checks that no other process than that of node `index` runs as the member `me`.
+    /// Checks that only the process of node `index` runs as the member `me`.
     fn check_copies(&self, index: usize, me: RaftId) -> Result<(), Violation> {
         if !self.nodes.iter().any(|node| node.is_copy) {
             return Ok(());
@@ -176,19 +178,20 @@ impl World {
         !self.faults.has(FaultKind::Drift) && !self.faults.has(FaultKind::WrongClock)
     }
 
-    /// Checks that the events after the first `known` mark no node down that other members reach, none
-    /// that has just returned, and no node because the leader itself was cut off.
+    /// Checks the events after the first `known`. They must not mark a node down if other members
+    /// reach it, if it has just returned, or because the leader itself was cut off.
     fn check_removals(&self, known: usize) -> Result<(), Violation> {
         let timing = profiles::timing(&self.faults);
         let since = self.now.saturating_sub(FaultSchedule::stable_for(timing));
-        // A previous leader may not know its successor yet, and one that is still starting shows no view.
+        // A previous leader may not know its successor yet, and a leader that is still starting
+        // publishes no view.
         let leader = self.nodes.iter().max_by_key(|node| node.led);
         let Some(leader) =
             leader.filter(|leader| leader.led.is_some() && leader.is_up_since(since))
         else {
             return Ok(());
         };
-        // Then no other node has to confirm it as the leader.
+        // With a single voter, or on etcd, no other node has to confirm the leader.
         let voters = leader
             .probe
             .cluster()
@@ -236,7 +239,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the event `down` does not follow the announcement of a running process within half a lease.
+    /// Checks that the event `down` does not follow the announcement of a running process within
+    /// half a lease.
     fn check_return(&self, down: &Event, leader: &Node, removed: &Node) -> Result<(), Violation> {
         let lease = profiles::timing(&self.faults).lease;
         let is_return = |event: &&Event| match &event.kind {
@@ -257,7 +261,8 @@ impl World {
         else {
             return Ok(());
         };
-        // The events appear about when they were decided, unless a fault delays the log.
+        // The events appear at about the time at which they were decided, unless a fault delays the
+        // log.
         let faults = &self.faults;
         let since = self.now.saturating_sub(lease);
         let is_undisturbed = |node: &Node| {

@@ -10,21 +10,23 @@ use super::{Options, RAFT};
 
 /// # The control plane
 impl Options {
-    /// Sets the maximum number of Raft voters: 1, 3, 5 or 7. Default 5. The leader's setting applies.
+    /// Sets the maximum number of Raft voters: 1, 3, 5 or 7. Default 5. The leader's setting
+    /// applies.
     pub fn max_voters(mut self, count: u32) -> Self {
         self.max_voters = count;
         self
     }
 
-    /// Sets the number of standbys (Raft learners that replace failed voters): 1 or 2. Default 2. Use the same
-    /// value on all nodes. Every further node is an *observer*: it adds no load to the leader, and
-    /// otherwise works like any other node.
+    /// Sets the number of standbys (Raft learners that replace failed voters): 1 or 2. Default 2.
+    /// Use the same value on all nodes. Every further node is an *observer*: it adds no load to the
+    /// leader, and otherwise works like any other node.
     pub fn standbys(mut self, count: u32) -> Self {
         self.standbys = count;
         self
     }
 
-    /// Sets the feature level that this node announces, from that of the previous release to that of this build. Default
+    /// Sets the feature level that this node announces. It may range from the level of the previous
+    /// release to the level of this build. Default
     /// [`FEATURE_LEVEL`](crate::cluster::FEATURE_LEVEL).
     ///
     /// The cluster uses only features that all its members announce, and its level never decreases.
@@ -36,11 +38,13 @@ impl Options {
         self
     }
 
-    /// Keeps the cluster's log in `engine` instead of embedded Raft, for example in `etcd::Etcd` (feature `etcd`). It takes
-    /// precedence over `CLUSTERKIT_ETCD`. All nodes of a cluster need the same control plane, and a cluster cannot change it.
+    /// Keeps the cluster's log in `engine` instead of embedded Raft, for example in `etcd::Etcd`
+    /// (feature `etcd`). It takes precedence over `CLUSTERKIT_ETCD`. All nodes of a cluster need
+    /// the same control plane, and a cluster cannot change it.
     ///
-    /// The nodes find each other through the engine, so they need no seeds. No node has a vote: one survivor is enough
-    /// to lead. [`max_voters`](Self::max_voters) and [`standbys`](Self::standbys) have no effect.
+    /// The nodes find each other through the engine, so they need no seeds. No node has a vote, so
+    /// a single surviving node can be the leader. [`max_voters`](Self::max_voters) and
+    /// [`standbys`](Self::standbys) have no effect.
     pub fn control_plane(mut self, engine: impl ControlEngine) -> Self {
         self.engine = Some(Arc::new(engine));
         self

@@ -1,4 +1,5 @@
-//! [`EtcdVariables`]: etcd as the control plane, from the environment. `variables.rs` reads the values.
+//! [`EtcdVariables`]: etcd as the control plane, from the environment. `variables.rs` reads the
+//! values.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,7 +8,8 @@ use clusterkit_base::engine::ControlEngine;
 use clusterkit_base::net::Network;
 use clusterkit_core::config::ConfigError;
 
-/// The values of `CLUSTERKIT_ETCD` and the variables that belong to it, with the content of their files.
+/// The values of `CLUSTERKIT_ETCD` and the variables that belong to it, with the content of their
+/// files.
 #[derive(Clone, Default, PartialEq, Eq)]
 #[cfg_attr(test, derive(Debug))]
 pub(super) struct EtcdVariables {
@@ -21,8 +23,8 @@ pub(super) struct EtcdVariables {
 }
 
 impl EtcdVariables {
-    /// Returns the engine that the variables describe, or `None` if none is set. A node must never bootstrap a Raft
-    /// cluster because its etcd settings were incomplete, or not compiled in.
+    /// Returns the engine that the variables describe, or `None` if none is set. A node must never
+    /// bootstrap a Raft cluster because its etcd settings were incomplete, or not compiled in.
     pub(super) fn engine(
         &self,
         network: &Arc<dyn Network>,

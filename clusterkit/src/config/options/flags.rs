@@ -8,8 +8,9 @@ use clusterkit_core::config::ConfigError;
 use super::Options;
 use super::variables::{SWITCH, VARIABLES};
 
-/// The options of a node as flags: `--node-id`, `--http-addr` and so on. What is not given as a flag is read from the
-/// environment, as [`Options::from_env`] does. The manual's page "Options" lists all of them.
+/// The options of a node as flags: `--node-id`, `--http-addr` and so on. What is not given as a
+/// flag is read from the environment, as [`Options::from_env`] does. The manual's page "Options"
+/// lists all of them.
 ///
 /// # Examples
 /// ```
@@ -44,8 +45,8 @@ impl NodeArgs {
         self.options_with_unprefixed(&[])
     }
 
-    /// Returns the options, and also reads the variables `names` without their prefix: with `"HASH"`, the variable `HASH`
-    /// applies unless `CLUSTERKIT_HASH` or `--hash` is given.
+    /// Returns the options, and also reads the variables `names` without their prefix: with
+    /// `"HASH"`, the variable `HASH` applies unless `CLUSTERKIT_HASH` or `--hash` is given.
     ///
     /// # Errors
     /// The same as [`options`](Self::options).

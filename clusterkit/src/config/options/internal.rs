@@ -48,14 +48,15 @@ impl Options {
         self
     }
 
-    /// Replaces the lease of the profile. With a lease that outlasts it, a test shows that a failover did not wait.
+    /// Replaces the lease duration of the profile. With a lease that is longer than the test, a
+    /// test can show that a failover did not wait for the lease to expire.
     #[cfg(feature = "testing")]
     pub fn lease_for_tests(mut self, lease: Duration) -> Self {
         self.lease = Some(lease);
         self
     }
 
-    /// Sets [`Self::stop_limit`] unless the user has.
+    /// Sets [`Self::stop_limit`], unless the user has already set it.
     pub fn default_stop_limit(mut self, limit: Duration) -> Self {
         self.stop_limit.get_or_insert(limit);
         self

@@ -1,4 +1,4 @@
-//! [`Options::key_hasher`]: the application's own hash of keys.
+//! [`Options::key_hasher`]: the application's own hash function for keys.
 
 use std::panic::RefUnwindSafe;
 
@@ -8,11 +8,14 @@ use clusterkit_core::hash::{CustomHash, HashAlgorithm, KeyHasher};
 use super::Options;
 
 impl Options {
-    /// Sets the application's own hash of keys, in place of a built-in [`hash`](Self::hash). Fixed for the life of the
-    /// cluster: a node without the same hasher can neither join nor restart, and a client
-    /// [needs it too](crate::client::ClientBuilder::key_hasher). With key groups, it gets only the group of a key.
+    /// Sets the application's own hash function for keys, in place of a built-in
+    /// [`hash`](Self::hash). Fixed for the life of the cluster: a node without the same hasher can
+    /// neither join nor restart, and a client [needs it
+    /// too](crate::client::ClientBuilder::key_hasher). With key groups, the hasher gets only the
+    /// group of a key.
     ///
-    /// Pass a constant (`&ByTenant`) or a `static`. For a hasher that is built at run time, use [`Box::leak`].
+    /// Pass a constant (`&ByTenant`) or a `static`. For a hasher that is built at run time, use
+    /// [`Box::leak`].
     pub fn key_hasher(mut self, hasher: &'static (impl KeyHasher + RefUnwindSafe)) -> Self {
         self.key_hasher = Some(CustomHash::new(hasher));
         self

@@ -13,7 +13,8 @@ pub(super) const LOAD_INTERVALS: RangeInclusive<Duration> =
 
 /// # Balancing by load
 impl Options {
-    /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all settings. Default: off.
+    /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all
+    /// settings. Default: off.
     ///
     /// The cluster follows the option of its leader, until an operator
     /// [sets it at run time](crate::admin::Admin::set_balancing).
@@ -22,15 +23,17 @@ impl Options {
         self
     }
 
-    /// Sets the time between two samples of the load. Default 15 s; 20 ms to 1 hour. The balancer decides after every
-    /// 4 samples on the last 12, and leaves a partition where it has put it for 40.
+    /// Sets the time between two samples of the load. Default 15 s; 20 ms to 1 hour. The balancer
+    /// decides after every 4 samples, based on the last 12 samples. After it has moved a partition,
+    /// it leaves that partition in place for 40 samples.
     pub const fn load_interval(mut self, interval: Duration) -> Self {
         self.load.interval = interval;
         self
     }
 
-    /// Sets whether this node keeps the first 64 bytes of its hottest keys, and shows them to those who may read data.
-    /// Default false: it shows only their partitions and shares.
+    /// Sets whether this node keeps the first 64 bytes of its hottest keys, and shows them to
+    /// callers who may read data. Default false: the node then shows only the partitions of these
+    /// keys, and their shares of the load.
     pub const fn hot_key_names(mut self, on: bool) -> Self {
         self.load.hot_key_names = on;
         self

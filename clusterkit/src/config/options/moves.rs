@@ -32,9 +32,10 @@ impl Options {
     }
 
     /// Sets how long a node may take to copy a partition. After that, the leader cancels the move
-    /// and retries later. If the application reports progress ([`Copying`](crate::hooks::Copying)), the
-    /// deadline applies to the time without progress. Default 1 h; 1 s or more. Applies when the
-    /// cluster is formed; [`Admin::configure`](crate::admin::Admin::configure) changes it later.
+    /// and retries later. If the application reports progress ([`Copying`](crate::hooks::Copying)),
+    /// the deadline applies to the time without progress. Default 1 h; 1 s or more. Applies when
+    /// the cluster is formed; [`Admin::configure`](crate::admin::Admin::configure) changes it
+    /// later.
     pub fn copy_deadline(mut self, limit: Duration) -> Self {
         self.requested.config.copy_deadline_ms =
             Some(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
@@ -50,10 +51,10 @@ impl Options {
         self
     }
 
-    /// Sets how long a primary may take to finish its work before a planned change of the primary: in a
-    /// rebalance, a handover or a graceful shutdown. Default 10 s; with zero, roles change at once.
-    /// Applies when the cluster is formed; [`Admin::configure`](crate::admin::Admin::configure) changes it
-    /// later.
+    /// Sets how long a primary may take to finish its work before a planned change of the primary:
+    /// in a rebalance, a handover or a graceful shutdown. Default 10 s; with zero, roles change at
+    /// once. Applies when the cluster is formed;
+    /// [`Admin::configure`](crate::admin::Admin::configure) changes it later.
     pub fn handover_deadline(mut self, limit: Duration) -> Self {
         self.requested.config.handover_deadline_ms =
             Some(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));

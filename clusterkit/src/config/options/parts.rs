@@ -11,8 +11,8 @@ use crate::config::environment::Environment;
 
 /// # Replaceable parts
 impl Options {
-    /// Sets how this node computes placements while it is the leader. Default [`MinimalMove`](crate::placement::MinimalMove): the
-    /// fewest moves to a perfect balance.
+    /// Sets how this node computes placements while it is the leader. Default
+    /// [`MinimalMove`](crate::placement::MinimalMove): the fewest moves to a perfect balance.
     pub fn strategy(mut self, strategy: Arc<dyn PlacementStrategy>) -> Self {
         self.strategy = strategy;
         self

@@ -50,8 +50,9 @@ fn origin(url: &str) -> Option<String> {
 
 /// # Security and endpoints
 impl Options {
-    /// Secures the cluster that this node bootstraps: members and clients authenticate, and all traffic uses TLS.
-    /// Other nodes need a token to join: see [`ClusterKit::join_token`](crate::ClusterKit::join_token) and
+    /// Secures the cluster that this node bootstraps: members and clients authenticate, and all
+    /// traffic uses TLS. Other nodes need a token to join: see
+    /// [`ClusterKit::join_token`](crate::ClusterKit::join_token) and
     /// [`join_with`](Self::join_with). A restarted node needs no option for it.
     ///
     /// If several nodes start together, give all of them the same [`token`](Self::token) instead.
@@ -60,68 +61,75 @@ impl Options {
         self
     }
 
-    /// Adds a seed of a secured cluster, and the token with which the node joins. The token begins with `ck1_join_`.
+    /// Adds a seed of a secured cluster, and the token with which the node joins. The token begins
+    /// with `ck1_join_`.
     pub fn join_with(self, seed: impl Into<String>, token: impl Into<String>) -> Self {
         self.join(seed).token(token)
     }
 
-    /// Sets the join token that all nodes of a secured cluster share. It can be generated before the cluster exists, with
-    /// [`Token::generate`](crate::admin::Token::generate), and lets nodes join until it is revoked.
+    /// Sets the join token that all nodes of a secured cluster share. It can be generated before
+    /// the cluster exists, with [`Token::generate`](crate::admin::Token::generate), and lets nodes
+    /// join until it is revoked.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
         self
     }
 
-    /// Lets a node that is not secured listen on an address that other machines reach. Anyone who reaches the port can
-    /// then read all traffic and remove nodes: use it only where something else guards the network.
+    /// Lets a node that is not secured listen on an address that other machines reach. Anyone who
+    /// reaches the port can then read all traffic and remove nodes: use it only where something
+    /// else guards the network.
     pub fn insecure_network(mut self) -> Self {
         self.is_guarded = true;
         self
     }
 
-    /// Lets unauthenticated callers read the state of a secured cluster: all that needs `read`, such as the topology, the
-    /// status and the metrics.
+    /// Lets unauthenticated callers read the state of a secured cluster: everything that needs the
+    /// permission `read`, such as the topology, the status and the metrics.
     pub fn open_reads(mut self) -> Self {
         self.reception.open_reads = true;
         self
     }
 
-    /// Also serves `/metrics`, `/health/detailed` and the read endpoints of the Go library over plain HTTP, unauthenticated.
-    /// For monitoring that cannot use TLS. Everything else stays encrypted.
+    /// Also serves `/metrics`, `/health/detailed` and the read endpoints of the Go library over
+    /// plain HTTP, unauthenticated. For monitoring that cannot use TLS. Everything else stays
+    /// encrypted.
     pub fn plain_reads(mut self) -> Self {
         self.reception.plain_reads = true;
         self
     }
 
-    /// Sets whether the node serves gRPC on its port: `clusterkit.v1.Cluster`, health and reflection, with the same
-    /// authorization as HTTP. Default false, which leaves these paths to the application's service.
+    /// Sets whether the node serves gRPC on its port: `clusterkit.v1.Cluster`, health and
+    /// reflection, with the same authorization as HTTP. Default false, which leaves these paths to
+    /// the application's service.
     #[cfg(feature = "grpc")]
     pub fn grpc(mut self, on: bool) -> Self {
         self.reception.grpc = on;
         self
     }
 
-    /// Lets web pages of `origin`, such as `https://ops.example.com`, use the node: for the dashboard behind a
-    /// reverse proxy, or a front end on another port. An unsecured node on loopback also accepts the origin's host name in the
-    /// header `Host`. By default, only pages from the node's own address may. Call it once for each origin.
+    /// Lets web pages of `origin`, such as `https://ops.example.com`, use the node: for the
+    /// dashboard behind a reverse proxy, or a front end on another port. An unsecured node on
+    /// loopback also accepts the origin's host name in the header `Host`. By default, only pages
+    /// from the node's own address may use it. Call this method once for each origin.
     pub fn allow_origin(mut self, origin: impl Into<String>) -> Self {
         self.reception.origins.push(origin.into());
         self
     }
 
-    /// Presents your own certificate to browsers, curl and other clients of a secured node, in place of the one that
-    /// the cluster's CA (`ca.pem` in the data directory) signs. The files have the certificate chain and its key, in PEM.
+    /// Presents your own certificate to browsers, curl and other clients of a secured node, in
+    /// place of the one that the cluster's CA (`ca.pem` in the data directory) signs. The files
+    /// have the certificate chain and its key, in PEM.
     ///
-    /// The node reloads the files every 10 s. If they are invalid then, it logs a warning and keeps the last good
-    /// certificate. Nodes, and clients with a token, authenticate each other with their own keys: an expired file does
-    /// not stop the cluster.
+    /// The node reloads the files every 10 s. If they are invalid then, it logs a warning and keeps
+    /// the last good certificate. Nodes, and clients with a token, authenticate each other with
+    /// their own keys: an expired file does not stop the cluster.
     pub fn certificate(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.reception.certificate = Some((certificate.into(), key.into()));
         self
     }
 
-    /// Returns the protection of the node, and whether the application must treat its cluster as secured. A member of a
-    /// secured cluster may restart without any option that says so.
+    /// Returns the protection of the node, and whether the application must treat its cluster as
+    /// secured. A member of a secured cluster may restart without any option that says so.
     pub(super) fn effective_protection(
         &self,
         directory: &Arc<dyn Directory>,
@@ -146,7 +154,7 @@ impl Options {
         })
     }
 
-    /// Returns false for an empty directory.
+    /// Calls `read` with the node's storage. Returns false for an empty directory.
     fn read_storage(
         &self,
         directory: &Arc<dyn Directory>,
@@ -186,7 +194,8 @@ impl Options {
             let limit = "left out on a secured node";
             return Err(ConfigError::new("insecure_network", true, limit));
         }
-        // A member needs no token. If its cluster is not secured, its start says what to do.
+        // A member needs no token. If its cluster is not secured, the error of its start says what
+        // to do.
         if self.is_secure && token.is_none() && !self.seeds.is_empty() && !self.is_member(directory)
         {
             let limit = "set on a secured node with seeds: `Token::generate` makes one for all \

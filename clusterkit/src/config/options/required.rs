@@ -25,7 +25,8 @@ use crate::hooks::{HookSettings, Hooks};
 impl Options {
     /// Returns the options of the node `id`, which listens on `address` (`host:port`, or `:port`
     /// for every interface). With an empty data directory and without [`join`](Self::join), the
-    /// node bootstraps a new cluster, unless one that has lost this node greets it within 0.6 s.
+    /// node bootstraps a new cluster, unless a cluster that is missing this node contacts it within
+    /// 0.6 s.
     pub fn new(id: impl Into<String>, address: impl Into<String>) -> Self {
         Self {
             id: id.into(),

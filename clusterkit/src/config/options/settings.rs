@@ -1,4 +1,5 @@
-//! [`Settings`]: the options of a node after `validate.rs` has checked them. The files beside it have the builder.
+//! [`Settings`]: the options of a node after `validate.rs` has checked them. The files beside it
+//! have the builder.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,7 +39,7 @@ pub(crate) const RAFT: &str = "raft";
 #[non_structural_derive(Send, Sync)]
 pub struct Settings {
     pub(crate) id: NodeId,
-    /// Whether `id` is a placeholder, which the start replaces.
+    /// Whether `id` is a placeholder, which the node replaces with a generated id when it starts.
     pub(crate) generates_id: bool,
     pub(crate) listen: HostPort,
     pub(crate) advertise: Option<HostPort>,
@@ -88,14 +89,16 @@ pub struct Settings {
     pub(crate) answerers: Answerers,
     pub(crate) program: Option<Program>,
     pub(crate) environment: Environment,
-    /// The network without the cluster's TLS, for the application's ports and for greetings with the join token.
+    /// The network without the cluster's TLS, for the application's ports and for greetings with
+    /// the join token.
     pub(crate) open_network: Arc<dyn Network>,
     pub(crate) protection: Protection,
     pub(super) is_secured: bool,
     pub(crate) reception: Reception,
 }
 
-/// Cluster settings that the application set explicitly. A cluster with other values rejects the node.
+/// Cluster settings that the application set explicitly. A cluster with other values rejects the
+/// node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fixed {
     pub(crate) cluster_name: Option<String>,
@@ -103,7 +106,8 @@ pub(crate) struct Fixed {
     pub(crate) hash: Option<HashAlgorithm>,
 }
 
-/// Settings that the application set explicitly, and that a running cluster does not take from a node.
+/// Settings that the application set explicitly, and that a running cluster does not adopt from a
+/// node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Requested {
     pub(crate) policy: WritePolicy,
@@ -116,15 +120,16 @@ pub(crate) struct Requested {
 /// How the options protect the port of the node.
 #[derive(Clone, Debug)]
 pub(crate) enum Protection {
-    /// No option is set: the port must be on the loopback interface, or the directory belongs to a secured cluster.
+    /// No option is set: the port must be on the loopback interface, or the directory belongs to a
+    /// secured cluster.
     Unset,
     /// Something else guards the network.
     Guarded,
-    /// The cluster is secured. With a token, all nodes have the same one.
+    /// The cluster is secured. If there is a token, all nodes share it.
     Secured(Option<Token>),
 }
 
-/// How a node receives clients.
+/// The options for how a node serves clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reception {
     /// Whether unauthenticated callers may read the state of the cluster.
@@ -157,7 +162,8 @@ impl Settings {
         self.config.partition_count
     }
 
-    /// Returns [`Options::store_memory`](crate::Options::store_memory), by which an application's own store can size itself too.
+    /// Returns [`Options::store_memory`](crate::Options::store_memory), by which an application's
+    /// own store can size itself too.
     #[must_use]
     pub const fn store_memory(&self) -> usize {
         self.store_memory
@@ -181,8 +187,9 @@ impl Settings {
         Arc::clone(&self.environment.network)
     }
 
-    /// Returns whether the node takes part only in a secured cluster: because of `Options::secure` or `Options::token`, or
-    /// because its data directory belongs to one. A directory that cannot be read counts as secured.
+    /// Returns whether the node takes part only in a secured cluster: because of `Options::secure`
+    /// or `Options::token`, or because its data directory belongs to one. A directory that cannot
+    /// be read counts as secured.
     #[must_use]
     pub const fn is_secured(&self) -> bool {
         self.is_secured
@@ -194,7 +201,8 @@ impl Settings {
         self.environment.execution
     }
 
-    /// Returns the guard that the ports of this node need if it is not secured and listens on loopback.
+    /// Returns the guard that the ports of this node need if it is not secured and listens on
+    /// loopback.
     pub(crate) fn loopback_guard(&self) -> LoopbackGuard {
         let addresses = [&self.advertise, &self.peer_address].into_iter().flatten();
         let addresses = addresses

@@ -95,7 +95,7 @@ fn names_follow_the_earlier_releases() {
     assert_eq!(default_name("node-a"), "node-a");
 }
 
-/// Reads `variables`, beside an id and an address.
+/// Reads `variables`, in addition to a fixed id and address.
 fn from_variables(variables: &[(&str, &str)]) -> Result<Options, ConfigError> {
     let all = [("NODE_ID", "a"), ("HTTP_PORT", "8080")]
         .iter()
@@ -368,7 +368,7 @@ fn the_place_of_a_variable_decides_before_its_name() {
     };
     let address = ("HTTP_ADDR", "127.0.0.1:1");
     let id = ("NODE_ID", "a");
-    // Kubernetes sets this one for a service with the name `http`.
+    // Kubernetes sets this variable for a service with the name `http`.
     assert_eq!(
         read(&[], &[id, address, ("HTTP_PORT", "tcp://10.0.0.1:80")]),
         "127.0.0.1:1"

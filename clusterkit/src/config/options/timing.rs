@@ -27,10 +27,11 @@ impl Options {
         self
     }
 
-    /// Sets how long the application's async runtime may be blocked before this node reports itself as
-    /// unhealthy, so that its primaries move to other nodes. Default 10 s; 1 s to 1 hour. The node
-    /// itself runs on threads of its own and stays a member. A short timeout moves primaries because
-    /// of one long computation; a long one leaves them on a node whose application is unresponsive.
+    /// Sets how long the application's async runtime may be blocked before this node reports itself
+    /// as unhealthy, so that its primaries move to other nodes. Default 10 s; 1 s to 1 hour. The
+    /// node itself runs on threads of its own and stays a member. A short timeout moves primaries
+    /// because of one long computation; a long one leaves them on a node whose application is
+    /// unresponsive.
     pub fn blocked_limit(mut self, limit: Duration) -> Self {
         self.blocked_limit = limit;
         self
@@ -45,20 +46,22 @@ impl Options {
     }
 
     /// Sets how long [`ClusterKit::shutdown`](crate::ClusterKit::shutdown) may take, including
-    /// hooks and requests in progress. Default [`STOP_LIMIT`](crate::options::STOP_LIMIT), 2 s; 100 ms to 10 minutes. Choose
-    /// less than the time after which a supervisor kills the process. A short timeout interrupts
-    /// copies and requests that would have finished; with a long one, a hook that hangs delays a
-    /// restart.
+    /// hooks and requests in progress. Default [`STOP_LIMIT`](crate::options::STOP_LIMIT), 2 s; 100
+    /// ms to 10 minutes. Choose less than the time after which a supervisor kills the process. A
+    /// short timeout interrupts copies and requests that would have finished; with a long one, a
+    /// hook that hangs delays a restart.
     pub fn stop_limit(mut self, limit: Duration) -> Self {
         self.stop_limit = Some(limit);
         self
     }
 
     /// Catches SIGTERM and Ctrl-C before the start returns, and keeps them for
-    /// [`run_until_signal`](crate::ClusterKit::run_until_signal), which the application must then call.
+    /// [`run_until_signal`](crate::ClusterKit::run_until_signal), which the application must then
+    /// call.
     ///
-    /// Without it, a signal ends the process until that call, and `GET /ready` waits for the call for up to 1 s after the
-    /// start. Use it if the application takes longer, or reports its readiness in another way.
+    /// Without it, a signal ends the process until that call, and `GET /ready` waits for the call
+    /// for up to 1 s after the start. Use it if the application takes longer, or reports its
+    /// readiness in another way.
     pub fn catch_signals(mut self) -> Self {
         self.catch_signals = true;
         self

@@ -1,4 +1,5 @@
-//! [`Options::validate`]: checks the options of a node against their limits, and returns its [`Settings`].
+//! [`Options::validate`]: checks the options of a node against their limits, and returns its
+//! [`Settings`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,17 +24,20 @@ use crate::config::profile::{
 };
 use crate::hooks::HookSettings;
 
-/// The most hooks that may run at once.
+/// The maximum number of hooks that may run at once.
 const HOOKS_AT_ONCE_MAX: usize = 10_000;
 
-/// Whoever gives a smaller number means megabytes.
+/// The minimum of the memory options, in bytes. A smaller number was most likely meant as
+/// megabytes.
 const MEMORY_MIN: usize = 4_096;
 
 /// # Validation
 impl Options {
-    /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
+    /// Checks every option. Removes white space and quotes around the id, the names, the zone and
+    /// the addresses.
     ///
-    /// If no option says whether the cluster is secured, this reads the data directory. It changes nothing there.
+    /// If no option says whether the cluster is secured, this reads the data directory. It changes
+    /// nothing there.
     ///
     /// # Errors
     /// [`ConfigError`] with the first invalid field, its value and the limit.
@@ -41,8 +45,9 @@ impl Options {
         self.to_settings(true)
     }
 
-    /// Refuses the same options as [`Self::validate`], but reads the data directory only if a refusal depends on it: a
-    /// starting node finds its keys when it opens its storage. A directory that was not read counts as secured.
+    /// Refuses the same options as [`Self::validate`], but reads the data directory only if a
+    /// refusal depends on it: a starting node finds its keys when it opens its storage. A directory
+    /// that was not read counts as secured.
     ///
     /// # Errors
     /// As [`Self::validate`].
@@ -157,7 +162,8 @@ impl Options {
         check_time("load_interval", self.load.interval, LOAD_INTERVALS)?;
         self.load.balancing.unwrap_or_default().validate()?;
         let mut application = self.application.clone();
-        // A delegation ends at the first deadline, so its process can make no final copy after that.
+        // A delegation ends at the first deadline, so the process that works under it can make no
+        // final copy after that.
         application.moves_data = self.hooks.moves_data() && !self.delegates_ownership;
         // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
         let mut config = self.config.clone();
@@ -165,7 +171,8 @@ impl Options {
         let mut fixed = self.fixed.clone();
         fixed.hash = self.chosen_hash()?;
         config.hash.algorithm = fixed.hash.unwrap_or(config.hash.algorithm);
-        // An application with a store and this hook replicates its data, so one disk must not hold the only copy.
+        // An application with a store and this hook replicates its data, so one disk must not hold
+        // the only copy.
         let replicas = self.requested.config.replication_factor;
         let replicates = self.store.is_some() && self.hooks.handles(HookKind::PartitionChange);
         if replicates && replicas.unwrap_or(config.replication_factor) >= 3 {
@@ -189,7 +196,8 @@ impl Options {
             name: self.name.as_deref().map(|name| clean(name).to_owned()),
             id,
             generates_id,
-            // A test in a pod may run a cluster of its own.
+            // A node on loopback does not count, because a test in a pod may run a cluster of its
+            // own.
             is_on_kubernetes: self
                 .is_on_kubernetes
                 .unwrap_or_else(|| self.is_in_pod && !listen.is_loopback()),

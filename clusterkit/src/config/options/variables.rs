@@ -1,6 +1,8 @@
-//! The options of a node as variables of the environment and as flags. [`VARIABLES`] is the only list of them.
+//! The options of a node as environment variables and as flags. [`VARIABLES`] is the only list of
+//! them.
 //!
-//! The manual's page "Options" shows the list to users. Options that are code, such as hooks and stores, have no variable.
+//! The manual's page "Options" shows the list to users. Options that are code, such as hooks and
+//! stores, have no variable.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,7 +27,8 @@ use crate::config::profile::Profile;
     allow(dead_code, reason = "only flags and tests show the form and the help")
 )]
 pub(super) struct Variable {
-    /// Its name in the environment. Names that a machine may use for something else begin with [`PREFIX`].
+    /// Its name in the environment. Names that a machine may use for something else begin with
+    /// [`PREFIX`].
     pub(super) name: &'static str,
     /// The form of its value.
     pub(super) form: &'static str,
@@ -34,7 +37,8 @@ pub(super) struct Variable {
 }
 
 impl Variable {
-    /// Returns the name without the prefix. The flag has the same name in small letters: `NODE_ID` is `--node-id`.
+    /// Returns the name without the prefix. The flag has the same name in lower case: `NODE_ID` is
+    /// `--node-id`.
     pub(super) fn short(&self) -> &'static str {
         self.name.strip_prefix(PREFIX).unwrap_or(self.name)
     }
@@ -50,7 +54,8 @@ const RIVALS: [(&str, &str); 2] = [("HTTP_PORT", "HTTP_ADDR"), ("TOKEN", "TOKEN_
 #[cfg(feature = "clap")]
 pub(super) const SWITCH: &str = "true|false";
 
-/// The variables of the commands `clusterkit` and `clusterkit-agent`, without the prefix. They may be set where a node starts.
+/// The variables of the commands `clusterkit` and `clusterkit-agent`, without the prefix. They may
+/// be set where a node starts.
 const OF_COMMANDS: [&str; 8] = [
     "CONNECT",
     "WORKLOAD",
@@ -94,7 +99,9 @@ impl<'a> Value<'a> {
         self.parse(input::millis)
     }
 
-    /// Returns the data directory. Refuses to start with an empty one while the data is under the name as typed.
+    /// Returns the data directory. Refuses the value if cleaning it up changes the path, while a
+    /// directory with exactly the typed name has files. The node would otherwise start on an empty
+    /// directory.
     fn data_dir(&self) -> Result<PathBuf, ConfigError> {
         let path = input::path(self.raw);
         if has_files(self.raw) && path.as_deref() != Ok(Path::new(self.raw)) {
@@ -128,7 +135,8 @@ impl<'a> Value<'a> {
         Ok((self.read(&certificate)?.into(), self.read(&key)?.into()))
     }
 
-    /// Returns the text of the file without its final line break. Other white space belongs to the password.
+    /// Returns the text of the file without its final line break. Other white space belongs to the
+    /// password.
     fn read_password(&self) -> Result<String, ConfigError> {
         let text = self.read(&self.parse(input::path)?)?;
         Ok(text.trim_end_matches(['\r', '\n']).to_owned())
@@ -545,9 +553,10 @@ variables! {
 
 /// # From the environment
 impl Options {
-    /// Reads the options from the environment. `HTTP_ADDR` (or `HTTP_PORT`) is required, and `NODE_ID` unless the node is
-    /// [ephemeral](Self::ephemeral). The manual's page "Options" lists
-    /// all variables, and the forms that a value may have. An unknown variable with the prefix `CLUSTERKIT_` logs a warning.
+    /// Reads the options from the environment. `HTTP_ADDR` (or `HTTP_PORT`) is required, and
+    /// `NODE_ID` unless the node is [ephemeral](Self::ephemeral). The manual's page "Options" lists
+    /// all variables, and the forms that a value may have. An unknown variable with the prefix
+    /// `CLUSTERKIT_` logs a warning.
     ///
     /// # Errors
     /// [`ConfigError`] naming the variable that is missing or cannot be read.
@@ -555,8 +564,8 @@ impl Options {
         Self::from_sources(|_| None, std::env::vars_os(), &[])
     }
 
-    /// Reads the options from flags, by their names without prefix, and from the environment. The variables `unprefixed`
-    /// are also read without the prefix.
+    /// Reads the options from flags, by their names without prefix, and from the environment. The
+    /// variables `unprefixed` are also read without the prefix.
     pub(crate) fn from_sources(
         flag: impl Fn(&str) -> Option<String>,
         environment: impl IntoIterator<Item = (OsString, OsString)>,

@@ -1,4 +1,5 @@
-//! Tests of the answers of hooks: they are committed, requested again, or not needed any more.
+//! Tests of the acknowledgements of hooks, which are committed, requested again, or no longer
+//! needed.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -79,7 +80,7 @@ async fn a_hook_that_panics_or_fails_is_called_again_after_a_pause() {
     let mut node = Node1::start(cluster, 2, EventSeq(0), hooks);
     assert_eq!(node.answers().await.synced, stages);
     let took = began.elapsed();
-    // 100, 200, 400 and 800 ms, each with at most as much on top.
+    // The backoffs are 100, 200, 400 and 800 ms, and jitter at most doubles each of them.
     let least = Duration::from_millis(1_500);
     let most = Duration::from_millis(3_100);
     assert!(took >= least && took <= most, "{took:?}");
@@ -176,7 +177,7 @@ async fn a_hook_that_fails_for_a_stage_that_has_ended_is_not_called_again() {
     let (cluster, stages) = moving(1, 1);
     let mut node = Node1::start(cluster, 2, EventSeq(0), hooks);
     wait_until(|| calls.count() >= 4).await;
-    // The node is marked down, so its stages end without its answer.
+    // The node is marked down, so its stages end without its acknowledgement.
     node.cluster.down(2);
     node.cluster.revert(stages);
     node.feed();
@@ -197,7 +198,7 @@ async fn an_answer_is_repeated_until_the_cluster_has_applied_it() {
     }
     node.cluster.synced(2, stages[..1].to_vec());
     node.feed();
-    // One batch may have been on its way.
+    // One batch of acknowledgements may already have been in flight.
     wait_until(|| match node.acks.try_recv() {
         Ok(acks) => acks.synced == stages[1..],
         Err(_) => false,
@@ -244,6 +245,6 @@ async fn a_stale_replica_is_deleted_once_before_its_partition_returns_to_the_nod
         .filter(|l| l.ends_with("local"))
         .filter_map(stages)
         .collect();
-    // The cleanup of the move is skipped. This one follows from the rejoin.
+    // The `Cleanup` of the move is skipped. The `Cleanup` in this list is caused by the rejoin.
     assert_eq!(local, ["Switched", "Cleanup", "Syncing"]);
 }

@@ -174,7 +174,7 @@ async fn the_rejoin_hook_ends_before_later_hooks_about_partitions_of_the_node() 
             Ok(())
         }
     });
-    // Partitions 0 and 1 have copies on n2, which returns; partition 2 has none.
+    // Partitions 0 and 1 have replicas on n2, which rejoins. Partition 2 has no replica there.
     let mut cluster = Cluster::of(3, 3);
     cluster.plan(&[(0, &[1, 2]), (1, &[2, 1]), (2, &[1])]);
     cluster.down(2);
@@ -253,8 +253,8 @@ async fn events_before_the_cursor_are_not_delivered_again_after_a_restart() {
     );
 }
 
-/// A node receives no events from before its admission. But it receives a stage that was opened
-/// before its hooks ran.
+/// A node receives no events from before its admission. But it does receive a stage that was opened
+/// before its hooks began to run.
 #[tokio::test(start_paused = true)]
 async fn a_member_begins_with_its_own_admission() {
     let calls = Calls::default();

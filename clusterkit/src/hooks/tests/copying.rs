@@ -1,5 +1,5 @@
-//! Tests of copies for which the program answers after the hook has returned, and of their
-//! progress.
+//! Tests of copies that the application acknowledges after the hook has returned, and of their
+//! progress reports.
 
 use std::assert_matches;
 
@@ -48,7 +48,7 @@ async fn a_copy_is_synced_when_the_program_answers_and_not_when_the_hook_returns
     assert_eq!(node.counters.figures().running, 0, "it takes no slot");
     let said = copying.synced();
     tokio::pin!(said);
-    // `synced` waits until the answer is committed.
+    // `synced` waits until the acknowledgement is committed.
     let early = tokio::time::timeout(Duration::from_secs(5), &mut said).await;
     assert!(early.is_err());
     assert_eq!(node.propose().await.synced, stages);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::*;
 
-/// Counts the hooks that run, and the highest number so far.
+/// Counts the hooks that are running, and records the highest count so far.
 #[derive(Clone, Default)]
 pub(super) struct Inside(Arc<(AtomicU32, AtomicU32)>);
 
@@ -72,7 +72,8 @@ async fn hooks_do_not_deadlock_the_apply_path_beyond_50_events() {
     gate.open();
     node.through().await;
     assert_eq!(inside.most(), 50);
-    // The state could not keep all events in the meantime, so the partitions were recalled.
+    // The state could not keep all events in the meantime, so the hooks were called with the
+    // current state of the partitions.
     let figures = node.counters.figures();
     assert_eq!(figures.succeeded, calls.count() as u64);
     assert_eq!((figures.missed, figures.recalled), (0, 2_000));

@@ -290,13 +290,14 @@ impl Node1 {
         self.runner.feed(view);
     }
 
-    /// Waits for the next batch of answers.
+    /// Waits for the next batch of acknowledgements.
     async fn answers(&mut self) -> HookAcks {
         let received = tokio::time::timeout(LIMIT, self.acks.recv()).await;
         received.expect("answers in time").expect("a runner")
     }
 
-    /// Proposes the next batch of answers, as `driver/hooks.rs` does, and feeds the new view.
+    /// Proposes the next batch of acknowledgements, as `driver/hooks.rs` does, and feeds the new
+    /// view to the runner.
     async fn propose(&mut self) -> HookAcks {
         let acks = self.answers().await;
         let node = self.me;

@@ -1,5 +1,5 @@
 //! Tests of events that the state dropped before their hooks were called: the hooks receive the
-//! present state.
+//! current state.
 
 use clusterkit_core::event::PartitionChanged;
 
@@ -53,7 +53,7 @@ async fn a_first_placement_with_more_events_than_are_kept_reaches_the_hook_of_ev
     assert_eq!(node.counters.figures().missed, 0);
 }
 
-/// A program that is too slow misses events, but its hooks receive the present state of every
+/// An application that is too slow misses events, but its hooks receive the current state of every
 /// partition, in order.
 #[tokio::test(start_paused = true)]
 async fn a_slow_program_that_misses_events_receives_the_last_state_of_every_partition() {
@@ -104,7 +104,7 @@ async fn a_slow_program_that_misses_events_receives_the_last_state_of_every_part
     let changes: Vec<PartitionChanged> = changes.cloned().collect();
     let mut expected = expected(&changes, &node.cluster);
     let mut told = last_calls(&calls);
-    // Former members that have deleted their copies are in no record any more.
+    // Former members that have deleted their replicas no longer appear in any partition record.
     expected.retain(|_, role| role.starts_with("Switched"));
     told.retain(|key, _| expected.contains_key(key));
     assert_eq!(told, expected);
@@ -178,7 +178,8 @@ async fn a_crash_while_partitions_are_recalled_loses_no_call() {
     assert_eq!(last_calls(&calls).len(), 100);
 }
 
-/// The state drops the changes of partitions for a second time while older events about nodes still wait for room.
+/// The state drops partition changes for a second time, while older events about nodes still wait
+/// for room in the queue.
 #[tokio::test(start_paused = true)]
 async fn changes_that_are_dropped_while_older_events_wait_for_room_are_recalled_too() {
     for queue in 4..9 {

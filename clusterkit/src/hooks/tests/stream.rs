@@ -150,7 +150,8 @@ async fn a_reader_that_falls_behind_receives_the_range_that_it_missed() {
         }
     });
     let last = local.view().state.last_event().0;
-    // The events that it had taken before it fell behind come first: the two of the formation.
+    // The stream first returns the events that it had buffered before it fell behind. These are the
+    // two joins that formed the cluster.
     let rest = read(&mut stream).await;
     let oldest = last - u64::from(KEPT) + 1;
     assert_eq!(rest[0], "join n2");

@@ -1,5 +1,6 @@
-//! Refuses the start of a node whose options would lose data. `Options::validate` cannot do that, because a library such as
-//! `clusterkit-replica` completes the options after it.
+//! Refuses the start of a node whose options would lose data. `Options::validate` cannot make these
+//! checks, because a library such as `clusterkit-replica` completes the options after the
+//! validation.
 
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hooks::HookKind;
@@ -8,7 +9,8 @@ use clusterkit_core::store::StoreSpec;
 use crate::config::options::Settings;
 use crate::error::StartError;
 
-/// Without a store, a node that has lost the application's data would count as in sync.
+/// Fails if the application handles partition changes but has declared no store. Without a store, a
+/// node that has lost the application's data would count as in sync.
 pub(super) fn check_store_is_declared(settings: &Settings) -> Result<(), StartError> {
     let is_declared = settings.store.is_some() || settings.is_stateless;
     if is_declared || !settings.hooks.handles(HookKind::PartitionChange) {
@@ -20,7 +22,8 @@ pub(super) fn check_store_is_declared(settings: &Settings) -> Result<(), StartEr
     Err(StartError::Config(ConfigError::new("store", "", limit)))
 }
 
-/// Without the hook, partitions would move without the data in `store`.
+/// Fails if the application has a durable store but no hook for partition changes. Without the
+/// hook, partitions would move without the data in `store`.
 pub(super) fn check_store_is_moved(
     settings: &Settings,
     store: Option<StoreSpec>,
@@ -34,7 +37,8 @@ pub(super) fn check_store_is_moved(
     Err(StartError::Config(ConfigError::new("hooks", "", limit)))
 }
 
-/// With the default name, a new node could join the cluster of another deployment on the same control plane.
+/// Fails if the control plane needs a cluster name and none is set. With the default name, a new
+/// node could join the cluster of another deployment on the same control plane.
 pub(super) fn check_cluster_is_named(settings: &Settings) -> Result<(), StartError> {
     let engine = settings.engine.as_ref();
     let engine = engine.filter(|engine| engine.needs_cluster_name());

@@ -1,7 +1,7 @@
 //! Makes a starting node a member of a cluster whose log is in a [`ControlEngine`].
 //!
-//! The log names the members, so the node needs no seeds, and the engine decides which node bootstraps the cluster.
-//! `membership.rs` does the same for embedded Raft.
+//! The log names the members, so the node needs no seeds, and the engine decides which node
+//! bootstraps the cluster. `membership.rs` does the same for embedded Raft.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -118,7 +118,8 @@ impl<'a> Entering<'a> {
                 _ => break,
             }
         }
-        // The log is not in the directory, so an old directory has lost nothing that the cluster needs.
+        // The log is not in the directory, so an old directory has lost nothing that the cluster
+        // needs.
         if let Some(known) = logged.map(|node| node.incarnation)
             && known > local.identity().active
         {
@@ -134,7 +135,8 @@ impl<'a> Entering<'a> {
         Ok(start_driver(self.inner, cluster, me, false)?)
     }
 
-    /// Ends the start of the former member `me`. It joins again only if that discards no data which the cluster lacks.
+    /// Returns how the start of the former member `me` is aborted. The node may join again only if
+    /// that discards no data which the cluster lacks.
     fn dismissed(&self, state: &ClusterState, me: RaftId) -> Aborted {
         let settings = &self.inner.settings;
         let spec = &self.inner.local.spec;
@@ -165,7 +167,7 @@ impl<'a> Entering<'a> {
                 None => vec![String::from(
                     "the control plane has no cluster, and this node may not bootstrap one",
                 )],
-                // A copy of the log would never show the admission.
+                // While the log is halted, this node's copy of it would never show the admission.
                 Some(_) if self.log.is_halted() => Vec::new(),
                 Some(cluster) => match self.join(cluster).await {
                     Ok(me) => {
@@ -191,7 +193,8 @@ impl<'a> Entering<'a> {
         let me = RaftId::BOOTSTRAP;
         let cluster = ClusterId::from_bytes(inner.settings.environment.entropy.id());
         create_ca(inner, cluster)?;
-        // Recorded first: after a crash, the next process finds out from the log whether this one was first.
+        // Record the membership first. After a crash, the next process learns from the log whether
+        // this process won the race to bootstrap the cluster.
         record_member(&inner.local, cluster, me)?;
         let bootstrap = Command::Bootstrap {
             cluster,
@@ -208,7 +211,8 @@ impl<'a> Entering<'a> {
         Ok(start_driver(inner, cluster, me, true)?)
     }
 
-    /// Requests admission from the members. If none responds and none has data, tries to take the cluster over.
+    /// Requests admission from the members. If none responds and none has data, tries to take the
+    /// cluster over.
     async fn join(&self, cluster: ClusterId) -> Result<RaftId, JoinError> {
         let inner = self.inner;
         let view = self.state.view();
@@ -222,7 +226,7 @@ impl<'a> Entering<'a> {
         members.order_by_key(|node| (Some(node.raft_id) != leader, !node.status.is_live()));
         let addresses = members.iter().take(KNOWN_MAX);
         let addresses = Vec::from_iter(addresses.map(|node| Arc::from(node.peer_address())));
-        // A secured cluster introduces its CA on new connections.
+        // A secured cluster presents its CA on new connections.
         inner.transport.reconnect();
         let is_secured = view.state.is_secured() || inner.security.credentials.is_some();
         let attempts = match request_admission(inner, addresses.clone(), ADMISSION_TIMEOUT).await {
@@ -233,7 +237,8 @@ impl<'a> Entering<'a> {
             Err(JoinError::Timeout { attempts, .. }) if let Some(reason) = self.obstacle() => {
                 [vec![reason], attempts].concat()
             }
-            // Only members have the key of the CA.
+            // A secured cluster cannot be taken over, because only its members have the key of the
+            // CA.
             Err(JoinError::Timeout { attempts, .. }) if is_secured => attempts,
             Err(JoinError::Timeout { attempts, .. }) => {
                 match self.log.adopt(inner.local.spec.clone()).await {
@@ -248,7 +253,8 @@ impl<'a> Entering<'a> {
         Err(JoinError::Timeout { after, attempts })
     }
 
-    /// Returns whose data keeps this node from taking the cluster over, or from joining it.
+    /// Returns a message that names the members whose data prevents this node from taking over the
+    /// cluster, or from joining it.
     fn obstacle(&self) -> Option<String> {
         let state = &self.state.view().state;
         let spec = &self.inner.local.spec;
@@ -256,7 +262,7 @@ impl<'a> Entering<'a> {
         let predecessor = state
             .node_by_id(spec.id.as_str())
             .filter(|node| node.disk != spec.disk);
-        // `clusterkit remove` needs a member that runs.
+        // The advice to run `clusterkit remove` only helps if some member is running.
         let is_down = |node: &&Arc<Node>| !node.status.is_live();
         let predecessor = predecessor
             .filter(is_down)
@@ -283,7 +289,8 @@ impl<'a> Entering<'a> {
     }
 }
 
-/// Returns whether an earlier process began to bootstrap a cluster, and did not learn whether it was first.
+/// Returns whether an earlier process began to bootstrap a cluster, and never learned whether it
+/// won the race against other nodes.
 fn is_unformed(inner: &Inner) -> bool {
     let identity = inner.local.identity();
     identity.raft_id == Some(RaftId::BOOTSTRAP) && !identity.settled

@@ -1,7 +1,8 @@
 //! Holds a starting member back until its cluster has reached the floor of the feature level.
 //!
-//! Core's `member::floor` decides. This runs between the opening of the control plane and the start of the driver, so no
-//! other part of the node meets a cluster of an older release.
+//! Core's `member::floor` makes the decisions. This code runs after the control plane has opened
+//! and before the driver starts, so no other part of the node ever sees a cluster of an older
+//! release.
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
@@ -23,7 +24,8 @@ use crate::node::inner::Inner;
 /// How often a waiting node logs what it waits for.
 const WARN_EVERY: Duration = Duration::from_secs(5);
 
-/// Returns when the node may take part in its cluster. Fails if that cluster still runs an older release.
+/// Returns when the node may take part in its cluster. Fails if that cluster still runs an older
+/// release.
 pub(super) async fn reach_floor(inner: &Inner) -> Result<(), Aborted> {
     if step(inner) == Step::Start {
         return Ok(());
@@ -101,7 +103,7 @@ fn step(inner: &Inner) -> Step {
     next_step(&view.state, control.raft_id(), &voters, &peers)
 }
 
-/// Greets the seeds, and as many members as a greeting names, beginning with the voters and the live ones.
+/// Greets the seeds and up to `KNOWN_MAX` members, beginning with the voters and the live members.
 async fn greet_members(inner: &Inner) {
     let voters = inner.raft.control().stats().voters;
     let view = inner.view();

@@ -1,7 +1,7 @@
 //! Makes a starting node a member: it resumes its membership, bootstraps a cluster, or joins one.
 //!
-//! Core's `member::joining` decides which, from what `discovery/mod.rs` finds. Each path ends by opening the Raft
-//! log and starting the driver; `settle.rs` continues from there.
+//! Core's `member::joining` chooses among these paths, based on what `discovery/mod.rs` finds. Each
+//! path ends by opening the Raft log and starting the driver; `settle.rs` continues from there.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -95,7 +95,8 @@ pub(super) async fn resume(
     check_key_hasher(inner, &inner.view().state)?;
     let view = inner.view();
     if raft_id == RaftId::BOOTSTRAP && view.state.cluster().is_none() {
-        // The previous process died while it bootstrapped the cluster, so no other node can have joined.
+        // The previous process died while it bootstrapped the cluster, so no other node can have
+        // joined.
         bootstrap(inner).await?;
     }
     check_feature_level(inner, &view.state)?;
@@ -166,7 +167,8 @@ pub(super) async fn bootstrap_or_join(
     let mut admission = None;
     let mut unverified = None::<String>;
     loop {
-        // The last round, too, should yield the reason for the failure, and not just a timeout.
+        // Even the last round needs enough time to yield the reason for the failure, and not just a
+        // timeout.
         let round = retries.left().max(ROUND_TIMEOUT_MIN);
         let unreachable = inner
             .discovery
@@ -190,10 +192,12 @@ pub(super) async fn bootstrap_or_join(
             }
             Next::Join(through) => {
                 let limit = ADMISSION_TIMEOUT.min(round);
-                // A secured cluster introduces its CA on new connections. The node needs it to authenticate the leader.
+                // A secured cluster presents its CA on new connections. The node needs the CA to
+                // authenticate the leader.
                 inner.transport.reconnect();
                 match request_admission(inner, through.clone(), limit).await {
-                    // Without a certificate, the node retries: the cluster then returns the same member.
+                    // If the node gets no certificate, it retries the join, and the cluster returns
+                    // the same membership.
                     Ok((cluster, raft_id)) => {
                         match inner.security.first_certificate(&through).await {
                             Ok(()) => {
@@ -215,7 +219,8 @@ pub(super) async fn bootstrap_or_join(
                     Err(error) => return Err(StartError::Join(error).into()),
                 }
             }
-            // The seeds are all pods that exist, and the disks of the others are gone.
+            // The seeds cover all pods that exist, and none of them belongs to a cluster. The disks
+            // of the earlier pods are gone.
             Next::Wait(_)
                 if settings.is_on_kubernetes
                     && settings.application.is_ephemeral
@@ -242,8 +247,8 @@ pub(super) async fn bootstrap_or_join(
     }
 }
 
-/// Starts the driver task. `has_bootstrapped`: whether this process has just bootstrapped the cluster, so that there is
-/// no earlier leader.
+/// Starts the driver task. `has_bootstrapped` says whether this process has just bootstrapped the
+/// cluster, in which case there is no earlier leader.
 pub(super) fn start_driver(
     inner: &Arc<Inner>,
     cluster: ClusterId,
@@ -257,7 +262,7 @@ pub(super) fn start_driver(
         .with_forget_delay(settings.forget_delay)
         .with_process(inner.local.spec.incarnation);
     coordinator.expect(settings.expect.max(1));
-    // Nodes that name each other as seeds are mostly started together.
+    // Nodes that name each other as seeds are usually started together.
     coordinator.expect_soon(settings.seeds.len());
     if has_bootstrapped {
         coordinator.leases().bootstrap();
@@ -351,9 +356,11 @@ async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
     record_bootstrap(inner).await
 }
 
-/// Records the application's versions and the write policy in the log of a new cluster. If it is secured, also the CA and the first token.
+/// Records the application's versions and the write policy in the log of a new cluster. If it is
+/// secured, also the CA and the first token.
 pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
-    // A relative path may have led to another directory than at the last start.
+    // Log the absolute path, because a relative path may have resolved to a different directory
+    // than at the last start.
     let directory = inner.settings.directory.path();
     let directory = std::path::absolute(&directory).unwrap_or(directory);
     tracing::info!(
@@ -362,7 +369,8 @@ pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
     );
     let mut report = inner.settings.application.clone();
     if !report.versions.is_empty() {
-        // There is no earlier version to return to.
+        // A new cluster has no earlier version to roll back to, so there is no reason to hold the
+        // version.
         report.holds_version = false;
         let command = Command::ReportApplication {
             node: inner.raft.control().raft_id(),

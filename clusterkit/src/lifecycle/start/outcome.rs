@@ -32,7 +32,8 @@ impl From<StartError> for Aborted {
     }
 }
 
-/// Gives up the cluster that this node has bootstrapped, in favour of one that other nodes have.
+/// Abandons the cluster that this node has bootstrapped, in favour of a cluster that other nodes
+/// have bootstrapped.
 pub(super) fn abandon(discovery: &Discovery, now: Instant) -> Aborted {
     let others = discovery.search().members_met(now);
     tracing::info!(

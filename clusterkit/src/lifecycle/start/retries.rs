@@ -1,5 +1,5 @@
-//! [`Retries`]: paces the attempts of a starting node to find its cluster, and tells the operator what it waits for, in
-//! log lines and in the response to a readiness probe.
+//! [`Retries`]: paces the attempts of a starting node to find its cluster, and tells the operator
+//! what it waits for, in log lines and in the response to a readiness probe.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -31,7 +31,8 @@ impl<'a> Retries<'a> {
         }
     }
 
-    /// Returns the time until the join timeout. A node that expects others has none.
+    /// Returns the time until the join timeout. A node that expects other nodes has no join
+    /// timeout.
     pub(super) fn left(&self) -> Duration {
         let deadline = self.local.started + self.settings.join_timeout;
         match self.settings.expect {
@@ -40,7 +41,8 @@ impl<'a> Retries<'a> {
         }
     }
 
-    /// Reports `why` the node waits, and pauses. Returns false if the join timeout has expired by then.
+    /// Reports `why` the node waits, and pauses. Returns false if the join timeout has expired by
+    /// then.
     pub(super) async fn pause(&mut self, why: &str) -> bool {
         self.report(why);
         let backoff = self.backoff;

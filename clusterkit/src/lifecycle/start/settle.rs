@@ -1,4 +1,5 @@
-//! The last stage of a start: waits until the cluster is final, knows this process, and has sent it the Raft log.
+//! The last stage of a start. It waits until the cluster is final (its nodes will not abandon it
+//! for another cluster), knows this process, and has sent it the Raft log.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,8 +23,8 @@ use crate::node::inner::Inner;
 /// background.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Waits until the cluster is final, and until the Raft state shows this process. Skips the latter if no leader is
-/// reachable: the node then announces itself later.
+/// Waits until the cluster is final, and until the Raft state shows this process. Skips the second
+/// wait if no leader is reachable: the node then announces itself later.
 pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Aborted> {
     agree(inner).await?;
     steps.ended("agreeing on one cluster");
@@ -152,13 +153,15 @@ async fn catch_up(inner: &Inner) -> Result<(), StartError> {
     }
 }
 
-/// Returns the refusal for a directory whose membership has ended. The log decides whether it may join again: the last
-/// process may have been killed before it could record that it had left.
+/// Returns the refusal for a directory whose membership has ended. The Raft log decides whether the
+/// node may join again, because the last process may have been killed before it could record in the
+/// directory that it had left.
 fn no_member(inner: &Inner, what: &str) -> JoinError {
     let view = inner.view();
     let me = inner.raft.control().raft_id();
     let reason = format!("{} {what}", inner.local.spec.id);
-    // The leader sends no further entries to a former member, so its log may end before its removal.
+    // The leader sends no further entries to a former member, so its log may end before its
+    // removal.
     let was_leaving = view
         .state
         .departure_of(me)

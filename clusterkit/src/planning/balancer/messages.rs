@@ -1,6 +1,7 @@
 //! The messages with which nodes exchange their load, and the operators' requests that use them.
 //!
-//! The messages travel as those of applications do, so they never delay a heartbeat, and need nothing of a transport.
+//! These messages are sent like the messages of applications, so they never delay a heartbeat, and
+//! need no special support from a transport.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,19 +32,22 @@ use crate::member::codec::{decode, encode, write_message};
 /// The name under which members exchange these messages.
 pub(crate) const PROTOCOL: &str = "clusterkit:load";
 
-/// The timeout of a request to the leader, and of one for the names of keys.
+/// The timeouts of a request to the leader, and of a request for the names of keys.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum LoadRequest {
-    /// The leader ends the interval of a node. The response is its [`LoadReport`].
+    /// Sent by the leader to end a node's sampling interval. The response is the node's
+    /// [`LoadReport`].
     Sample,
-    /// The response has the name of each of these keys, if the node keeps it.
+    /// Requests the names of these keys. The response has each name that the node has stored.
     Names(Vec<u64>),
-    /// The response of the leader is a [`LoadDocument`] with so many partitions.
+    /// Sent to the leader, which responds with a [`LoadDocument`] that lists the given number of
+    /// partitions.
     Document(usize),
-    /// The response of the leader is the [`LoadPlanDocument`] of these steps, or of the next round.
+    /// Sent to the leader, which responds with the [`LoadPlanDocument`] for these steps, or for the
+    /// next round if there are none.
     Preview(Option<Vec<LoadStep>>),
 }
 
@@ -118,7 +122,8 @@ impl LoadBalancer {
         self.meter.report(self.clock.now(), holds)
     }
 
-    /// Calls `read` with the next round, or with that of `steps`, on a thread of its own. Only on the leader.
+    /// Calls `read` on a separate thread, with the round that `steps` make up, or otherwise with
+    /// the next balancing round. Fails unless this node is the leader.
     async fn with_round<T: Send + 'static>(
         &self,
         steps: Option<Vec<LoadStep>>,
@@ -162,7 +167,8 @@ impl LoadBalancer {
         })?
     }
 
-    /// Asks the nodes for the names of the keys in `document`. Those of a node that does not respond stay unknown.
+    /// Asks the nodes for the names of the keys in `document`. If a node does not respond, the
+    /// names of its keys stay unknown.
     async fn add_key_names(&self, document: &mut LoadDocument) {
         let view = self.raft.view();
         let keys = document.keys.clone();

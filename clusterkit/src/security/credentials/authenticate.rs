@@ -1,4 +1,5 @@
-//! Authenticates peers and clients: which principal a key or a token belongs to, and what the TLS layer trusts.
+//! Authenticates peers and clients: which principal a key or a token belongs to, and what the TLS
+//! layer trusts.
 //!
 //! The rules are in `clusterkit_core::security`.
 
@@ -36,10 +37,11 @@ impl Credentials {
 
     /// Authenticates the sender of an HTTP request from its head.
     pub(crate) fn access(&self, head: &Request) -> Access {
-        // Other values of this header belong to the application.
+        // A value of this header that is not a ClusterKit token belongs to the application.
         let given = head.header("authorization");
         let given = given.and_then(clusterkit_base::input::bearer);
-        // A forwarding node has checked its client's token, which may be valid only there. Its own key counts here.
+        // A forwarding node has already checked its client's token, which may be valid only on that
+        // node. Here, the forwarding node's own key is authenticated instead.
         let is_forwarded = matches!(head.caller().proof, Proof::Key(_))
             && head.header(clusterkit_http::headers::FORWARDED).is_some();
         let given = given.filter(|text| text.starts_with("ck1_") && !is_forwarded);
@@ -109,7 +111,8 @@ impl Authenticator for Credentials {
             .cloned()
             .collect();
         authorities.extend(learned);
-        // Expired and revoked tokens are recognised too, so that their holders learn why they are rejected.
+        // Expired and revoked tokens are recognised too, so that their holders learn why they are
+        // rejected.
         let tokens = state.security().tokens.iter();
         let mut tokens: Vec<TokenId> = tokens.map(|token| token.id).collect();
         if state.is_secured() {

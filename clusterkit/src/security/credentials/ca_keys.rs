@@ -1,4 +1,5 @@
-//! The private keys of the cluster's CAs. The node that bootstraps the cluster creates the first one.
+//! The private keys of the cluster's CAs. The node that bootstraps the cluster creates the first
+//! one.
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ use crate::security::keygen::new_key;
 const CA_KEYS_MAX: usize = 8;
 
 impl Credentials {
-    /// Creates the CA of the new cluster `cluster`, and a certificate for this node, its first member.
+    /// Creates the CA of the new cluster `cluster`, and a certificate for this node, its first
+    /// member.
     pub(crate) fn bootstrap(
         &self,
         cluster: ClusterId,

@@ -12,8 +12,8 @@ use clusterkit_tls::{MemberCertificate, key_id};
 use super::{Certified, Credentials, authorities};
 use crate::config::address::HostPort;
 
-/// Event timestamps that are further from the wall clock are ignored: some clients reject certificates that are valid
-/// for years.
+/// Event timestamps that differ from the wall clock by this much or more are ignored, because some
+/// clients reject certificates that are valid for years.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 impl Credentials {
@@ -46,8 +46,8 @@ impl Credentials {
             hosts: &hosts.into_iter().collect::<Vec<_>>(),
         };
         let at = self.clock.wall();
-        // Clients check the validity period. It also covers the timestamps in the Raft log, so that a node with a wrong
-        // clock does not lock them out.
+        // Clients check the validity period. The period also covers the timestamps in the Raft log,
+        // so that a node with a wrong clock does not lock clients out.
         let skew = |time: UnixMillis| time.saturating_since(at).max(at.saturating_since(time));
         let times = || {
             let in_log = state.events().map(|event| event.at);

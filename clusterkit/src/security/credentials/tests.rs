@@ -79,7 +79,7 @@ fn a_new_ca_key_survives_the_concurrent_removal_of_a_retired_one() {
     }
 }
 
-/// Records below feature level 4 have the CA key beside that of the node.
+/// Records below feature level 4 store the CA key next to the node's key.
 #[test]
 fn the_key_of_the_authority_moves_from_its_former_place() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Puts a stream into the response type of [`ByOwner`](super::ByOwner): the body of the inner service, or a body without
-//! errors.
+//! Puts a stream into the response type of [`ByOwner`](super::ByOwner): the body of the inner
+//! service, or a body without errors.
 
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ const BUFFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Forwarded = Response<Either<StreamedBody, WholeBody>>;
 
-/// A response. `ByOwner` does not require that its body is `'static`. Named through the service, as [`BodyOf`], the
-/// compiler knows that it is.
+/// A response, which names its body type. `ByOwner` does not require the body to be `'static`. But
+/// if the body type is named through the service, as [`BodyOf`], the compiler can infer that it is
+/// `'static`.
 pub(super) trait HasBody {
     type Body: Body<Data = Bytes, Error: Into<BodyError>> + Send;
 }
@@ -37,7 +38,8 @@ where
     streamed(body)
 }
 
-/// Returns whether the service responds with axum's body, which can carry any stream and its errors.
+/// Returns whether the service responds with axum's body, which can carry any stream and its
+/// errors.
 #[cfg_attr(
     not(feature = "axum"),
     expect(
@@ -59,7 +61,8 @@ where
     }
 }
 
-/// Waits for the end of a response of unknown length, so that a failure can still become a status.
+/// Buffers a response of unknown length up to its end, so that a failure can still be reported as a
+/// status code.
 pub(super) async fn buffer(response: Forwarded) -> Result<Forwarded, String> {
     let (head, body) = response.into_parts();
     let body = match body {

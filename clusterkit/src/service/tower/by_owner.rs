@@ -1,4 +1,5 @@
-//! [`ByOwner`]: the path of a request through an [`OwnerLayer`]. It is classified, then served or forwarded.
+//! [`ByOwner`]: the path of a request through an [`OwnerLayer`]. It is classified, then served or
+//! forwarded.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -32,7 +33,7 @@ impl<S> Layer<S> for OwnerLayer {
 #[derive(Clone, Debug)]
 pub struct ByOwner<S> {
     inner: S,
-    /// Servers clone a service several times for each request.
+    /// Shared, because servers clone a service several times for each request.
     layer: Arc<OwnerLayer>,
 }
 
@@ -56,13 +57,14 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        // The clone may not be ready yet.
+        // Use the service that was polled for readiness, and keep the clone, which may not be ready
+        // yet.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let layer = Arc::clone(&self.layer);
         let mut span = Span::current();
         if span.is_none() {
-            // A server of the application that makes no spans itself.
+            // The application's server creates no spans itself.
             span = tracing::info_span!("request");
             continue_trace(&span, request.headers());
         }

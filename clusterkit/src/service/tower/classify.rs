@@ -1,5 +1,5 @@
-//! The first step of [`ByOwner`](super::ByOwner): finds out who has sent a request, and how its bodies may be treated.
-//! `owner.rs` then serves the request, or `forward.rs` forwards it.
+//! The first step of [`ByOwner`](super::ByOwner): finds out who has sent a request, and how its
+//! bodies may be treated. `owner.rs` then serves the request, or `forward.rs` forwards it.
 
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::time::Instant;
@@ -29,26 +29,27 @@ pub(super) struct Classified {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sender {
     Client,
-    /// A node that takes this one for the owner.
+    /// A node that believes this node to be the owner.
     Forwarder,
-    /// A node that cannot reach the owner. This node makes one attempt, and the sender does the retries.
+    /// A node that cannot reach the owner. This node makes one attempt, and the sender does the
+    /// retries.
     RelayUser,
 }
 
 /// What is known about the length of a request's body.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodyKind {
-    /// It has at most [`BODY_MAX_BYTES`].
+    /// The body has at most [`BODY_MAX_BYTES`].
     Bounded,
-    /// It may be longer, and the service does not take that.
+    /// The body may exceed that limit, and the service does not accept longer bodies.
     NeedsLimit,
-    /// It may be longer, and the service takes any length.
+    /// The body may exceed that limit, and the service accepts any length.
     Stream,
 }
 
 impl Sender {
-    /// Appends a client to the header `Forwarded`, as a forwarding node does, so that the last element is never the
-    /// client's own.
+    /// If the sender is a client, appends it to the header `Forwarded`, as a forwarding node does.
+    /// So the last element is never one that the client has supplied.
     pub(super) fn record(self, head: &mut Parts) {
         if self == Self::Client {
             proxy::append_forwarded(head, client_address(head));
@@ -75,7 +76,8 @@ impl OwnerLayer {
         }
     }
 
-    /// Returns `None` for a request without a key. `responds_with_axum` says whether the inner service has axum's body.
+    /// Finds the key of a request, and classifies its body. Returns `None` for a request without a
+    /// key. `responds_with_axum` says whether the inner service responds with axum's body type.
     pub(super) fn classify(
         &self,
         head: &Parts,
@@ -104,7 +106,8 @@ impl OwnerLayer {
         })
     }
 
-    /// Returns the response to a client's request that is too large to be forwarded. The owner refuses it too.
+    /// Returns the response to a client's request that is too large to be forwarded. The owner
+    /// refuses it too.
     pub(super) fn refuse_oversized(
         &self,
         request: &Classified,

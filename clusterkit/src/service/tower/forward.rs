@@ -1,4 +1,5 @@
-//! Forwards a request of an [`OwnerLayer`] to the owner of its key: directly, or through a relay while the link is broken.
+//! Forwards a request of an [`OwnerLayer`] to the owner of its key: directly, or through a relay
+//! while the link is broken.
 
 use std::fmt;
 use std::pin::pin;
@@ -25,8 +26,8 @@ use super::{
 };
 use crate::node::requests::Attempt;
 
-/// How long a forwarded stream may go on after its owner has changed, or this node has stopped. The owner's last bytes
-/// may be on their way.
+/// How long a forwarded stream may go on after its owner has changed, or this node has stopped. The
+/// owner's last bytes may be on their way.
 const STREAM_GRACE: Duration = Duration::from_secs(1);
 
 /// How long a request waits for a reachable owner.
@@ -35,7 +36,8 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first delay before forwarding is retried.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(5);
 
-/// After how many leases without a renewal a node stops waiting for forwarded requests.
+/// The number of lease periods without a renewal after which a node stops waiting for forwarded
+/// requests.
 const CUT_OFF_LEASES: u32 = 3;
 
 /// The value of [`UNSEEN`] for a read whose handler was dropped for a handover.
@@ -45,18 +47,21 @@ const INTERRUPTED: &str = "interrupted";
 pub(super) struct Unserved {
     pub(super) head: Parts,
     pub(super) body: StreamedBody,
-    /// A handover has interrupted the request. The next owner gets the time for which the handover could have waited.
+    /// Whether a handover has interrupted the request. The next owner then has as long to respond
+    /// as the handover could have waited.
     pub(super) is_repeated: bool,
 }
 
 impl OwnerLayer {
-    /// Forwards a request to the owner of its key, or refuses it if the sender must do that.
+    /// Forwards a request to the owner of its key, or refuses it if the sender must find the owner
+    /// itself.
     pub(super) async fn forward(
         self: &Arc<Self>,
         request: &Classified,
         mut unserved: Unserved,
     ) -> Response<Either<StreamedBody, WholeBody>> {
-        // A gRPC server of the application may not speak HTTP/1.1, as the connections between nodes do.
+        // The connections between nodes use HTTP/1.1, which the application's own gRPC server may
+        // not speak.
         if request.sender == Sender::Forwarder || (self.service.is_some() && request.is_grpc) {
             let mut refusal = self.misdirected(request.partition, request.is_grpc);
             if unserved.is_repeated {
@@ -94,8 +99,8 @@ impl OwnerLayer {
         }
     }
 
-    /// Waits until `process` does not own `partition` any more, or this node has been cut off for so long that it
-    /// cannot know.
+    /// Waits until `process` no longer owns `partition`, or this node has been cut off for so long
+    /// that it cannot know the owner.
     async fn rerouted(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
         let inner = &self.node.inner;
         let begun = self.node.now();
@@ -106,7 +111,8 @@ impl OwnerLayer {
                 .node
                 .now()
                 .saturating_since(inner.ownership.last_contact().max(begun));
-            // A node that has stopped has no contact either, but its requests may still finish.
+            // A stopping node also loses contact with the cluster, but its requests may still
+            // finish.
             let mut silence_max = wait * CUT_OFF_LEASES;
             if inner.local.stopping.is_cancelled() {
                 silence_max = silence_max.max(self.handover_deadline());
@@ -115,18 +121,19 @@ impl OwnerLayer {
             if is_cut_off || self.owning_process(partition) != process {
                 return;
             }
-            // Check again after a timeout as after a change.
+            // The loop checks again after a timeout, just as after a change.
             let _ = timeout(wait, self.node.changed(view.topology.epoch())).await;
         }
     }
 
-    /// Waits until a stream that was forwarded to `process` must end. The owner ends it sooner, unless it is cut off.
+    /// Waits until a stream that was forwarded to `process` must end. The owner ends the stream
+    /// sooner, unless the owner is cut off.
     async fn abandoned(
         self: Arc<Self>,
         partition: PartitionId,
         process: Option<(RaftId, Incarnation)>,
     ) -> &'static str {
-        // Most responses end sooner.
+        // Most responses end within this pause, and then never need to watch the topology.
         sleep(RETRY_PAUSE).await;
         let stopped = self.node.inner.local.stop.cancelled();
         let reason = tokio::select! {
@@ -137,7 +144,8 @@ impl OwnerLayer {
         reason
     }
 
-    /// Sends a request to the owner of its partition. Looks for another owner while no handler has seen it.
+    /// Sends a request to the owner of its partition. Retries, with a new owner if there is one, as
+    /// long as no handler has seen the request.
     async fn forward_until_seen(
         self: &Arc<Self>,
         &Classified {
@@ -217,7 +225,7 @@ impl OwnerLayer {
                 let awaits_handover = self.node.inner.view().state.handover(partition).is_some()
                     && self.node.now() < begun + self.handover_deadline();
                 if awaits_handover || self.owning_process(partition) != process {
-                    // The time was spent on the previous owner.
+                    // Restart the timeout, because the time so far was spent on the previous owner.
                     deadline.set(sleep(OWNER_TIMEOUT));
                 }
             } else {
@@ -258,7 +266,8 @@ impl OwnerLayer {
         let address = self.address_of(relay.as_deref().unwrap_or(owner))?;
         request.set_relayed(relay.is_some());
         let rerouted = async {
-            // Most responses come sooner, and then cost no subscription.
+            // Most responses arrive within this pause, and then need no subscription to the
+            // topology.
             sleep(RETRY_PAUSE).await;
             tokio::select! {
                 () = self.rerouted(partition, Some(process_of(owner))) => {}

@@ -1,4 +1,4 @@
-//! [`OwnedKey`], and what ties the streams of a handler to it.
+//! [`OwnedKey`], and the functions that end a handler and its streams together with the ownership.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -16,15 +16,18 @@ use super::RETRY_PAUSE;
 use crate::ownership::lease::OwnershipManager;
 use crate::ownership::work::Owned;
 
-/// How long a stream may go on after [`OwnedKey::releasing`]. New requests to the partition wait that long.
+/// How long a stream may go on after [`OwnedKey::releasing`]. New requests to the partition wait
+/// that long.
 const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The nodes of this process that have an `OwnerLayer`. An [`OwnedKey`] is `Copy`, so it finds its node here.
+/// The nodes of this process that have an `OwnerLayer`. An [`OwnedKey`] is `Copy`, so it finds its
+/// node here.
 static NODES: Mutex<Vec<Arc<Streams>>> = Mutex::new(Vec::new());
 
 /// The ownership of the key of a request, for its handler: see [`OwnerLayer`](super::OwnerLayer).
 ///
-/// It is an extension of the request. With the feature `axum`, a handler can take it as an argument.
+/// It is an extension of the request. With the feature `axum`, a handler can take it as an
+/// argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnedKey(Held);
 
@@ -42,16 +45,16 @@ impl OwnedKey {
         self.0.token.partition()
     }
 
-    /// Returns the epoch of the ownership. Storage that several nodes can write to refuses a write with a lower epoch
-    /// than it has seen.
+    /// Returns the epoch of the ownership, which is the fencing token. Storage that several nodes
+    /// can write to should refuse a write whose epoch is lower than one that it has seen.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.0.token.epoch()
     }
 
-    /// Waits until another node wants to take over the partition, this node begins to shut down, or the ownership is
-    /// [`lost`](Self::lost). Before a planned change, a stream or an upgraded connection then has half a second to say
-    /// goodbye.
+    /// Waits until another node wants to take over the partition, this node begins to shut down, or
+    /// the ownership is [`lost`](Self::lost). Before a planned change, a stream or an upgraded
+    /// connection then has half a second to say goodbye.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -64,8 +67,9 @@ impl OwnedKey {
         }
     }
 
-    /// Waits until the ownership has ended, or its lease has expired. Streams and upgraded connections are aborted then.
-    /// Drop what this node keeps in memory about the key: another owner may change it.
+    /// Waits until the ownership has ended, or its lease has expired. Streams and upgraded
+    /// connections are aborted then. Drop what this node keeps in memory about the key: another
+    /// owner may change it.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -105,7 +109,8 @@ pub(super) struct Streams {
     pub(super) slots: StreamSlots,
     /// Whether the service of the cluster port buffers every forwarded body.
     pub(super) limits_bodies: AtomicBool,
-    /// They outlive their requests, and perhaps their service. Each ends when the node stops, at the latest.
+    /// The tasks of upgraded connections. They outlive their requests, and perhaps their service.
+    /// Each ends when the node stops, at the latest.
     tunnels: Mutex<TaskSet<()>>,
 }
 
@@ -152,8 +157,8 @@ impl Streams {
     }
 }
 
-/// Returns a future that completes when a stream under `token` must end. From this call on, and until the future is
-/// dropped or completes, a planned change of the owner waits.
+/// Returns a future that completes when a stream under `token` must end. From this call on, and
+/// until the future is dropped or completes, a planned change of the owner waits.
 pub(super) fn hold(
     ownership: &Arc<OwnershipManager>,
     token: OwnershipToken,
@@ -162,9 +167,9 @@ pub(super) fn hold(
     let token = ownership.renew_ownership(&token).unwrap_or(token);
     let ownership = Arc::clone(ownership);
     let mut holding = Box::pin(maybe_done(async move {
-        // Fails only while the node stops, and nothing waits any more.
+        // This fails only while the node stops, when nothing waits for the work any more.
         let _running = ownership.guards.begin(&token);
-        // Most responses end sooner, and then cost no subscription to the topology.
+        // Most responses end within this pause, and then need no subscription to the topology.
         sleep(RETRY_PAUSE).await;
         let owned = Owned::new(Arc::clone(&ownership), token);
         tokio::select! {
@@ -179,21 +184,23 @@ pub(super) fn hold(
 /// The reason why a handler is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Overdue {
-    /// It only reads, and a planned change waits for it.
+    /// The handler only reads, and a planned change of the owner waits for it.
     Handover,
     Lost,
 }
 
-/// Waits until a handler that began with `token`, and has not responded, only keeps others waiting.
+/// Waits until a handler that began with `token` and has not responded yet should be dropped,
+/// because it only keeps others waiting.
 ///
-/// After the end of its ownership, it would hold the fence back for the whole cluster. One that `only_reads` may be a long
-/// poll, so a handover waits for it no longer than for a stream.
+/// After the end of its ownership, the handler would hold the fence back for the whole cluster. A
+/// handler that `only_reads` may be a long poll, so a handover waits for it no longer than for a
+/// stream.
 pub(super) async fn overdue(
     ownership: &OwnershipManager,
     token: OwnershipToken,
     only_reads: bool,
 ) -> Overdue {
-    // Most responses come sooner, and then cost no subscription to the topology.
+    // Most responses arrive within this pause, and then need no subscription to the topology.
     sleep(GOODBYE_TIMEOUT).await;
     let control = ownership.raft.control();
     let partition = token.partition();
@@ -208,7 +215,8 @@ pub(super) async fn overdue(
     Overdue::Lost
 }
 
-/// Waits until a handler that began with `token` cannot succeed any more. Unlike a response, it may wait for a lease.
+/// Waits until a handler that began with `token` can no longer succeed. Unlike a response stream, a
+/// handler may wait for an expired lease to be renewed.
 pub(super) async fn superseded(ownership: &Arc<OwnershipManager>, mut token: OwnershipToken) {
     loop {
         sleep(RETRY_PAUSE).await;

@@ -1,4 +1,5 @@
-//! Tells a request that a node has forwarded from one whose client only claims that.
+//! Distinguishes a request that a node has forwarded from a client's request that only claims to be
+//! forwarded.
 
 use std::task::{Context, Poll};
 
@@ -30,8 +31,8 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for OnClusterPort<S> {
     }
 }
 
-/// Returns whether the member that [`FORWARDED`] names has sent `head` to the cluster port. Only a secured cluster can
-/// authenticate it.
+/// Returns whether the member that [`FORWARDED`] names has sent `head` to the cluster port. Only a
+/// secured cluster can authenticate it.
 pub(super) fn is_from_member(security: &SecurityManager, head: &Parts) -> bool {
     let (Some(id), Some(OnClusterPort(()))) = (head.headers.get(FORWARDED), head.extensions.get())
     else {

@@ -1,5 +1,6 @@
-//! Serves a request of an [`OwnerLayer`] on the owner of its key: runs the inner service under the guard, and ends its
-//! streams with the ownership. `forward.rs` takes the requests that this node does not serve.
+//! Serves a request of an [`OwnerLayer`] on the owner of its key: runs the inner service under the
+//! guard, and ends its streams with the ownership. `forward.rs` takes the requests that this node
+//! does not serve.
 
 use bytes::Bytes;
 use clusterkit_base::tasks::Task;
@@ -39,7 +40,8 @@ struct Handled<'a, R> {
     response: Response<R>,
     /// The connection, if the response has upgraded it.
     tunnel: Option<Tunnel>,
-    /// For a stream or a tunnel: keeps a handover from completing between the guard and the stream.
+    /// For a stream or a tunnel, the token and its registration as running work. They keep a
+    /// handover from completing after the guard has ended and before the stream has begun.
     stream: Option<(OwnershipToken, Result<Running<'a>, NoToken>)>,
 }
 
@@ -62,7 +64,8 @@ impl OwnerLayer {
         // The head of a read whose handler was dropped for a handover.
         let mut interrupted = None;
         let handle = async |token| {
-            // No limit can be put on a body of the caller's type, so the owner forwards it to itself.
+            // A body of the caller's type cannot be wrapped in a length limit, so the owner
+            // forwards such a request to itself.
             let (mut head, body) = waiting.take_if(|_| request.body != BodyKind::NeedsLimit)?;
             node.balancer.meter.add_key(request.partition, &request.key);
             let is_connect = head.method == Method::CONNECT;
@@ -84,7 +87,7 @@ impl OwnerLayer {
                     interrupted = repetition.filter(|_| cause == Overdue::Handover);
                     return None;
                 }
-                // The request is a stream, which must not outlive the lease either.
+                // The request body is a stream, which must not outlive the lease either.
                 () = async { Box::pin(key::superseded(&node.ownership, token)).await },
                     if request.body != BodyKind::Bounded => return None,
             };
@@ -116,7 +119,7 @@ impl OwnerLayer {
             self.streams.spawn_tunnel(tunnel.run(), holding);
             return Ok(Served::Own(response));
         }
-        // In a task, because nothing polls the body while the client does not read.
+        // This runs in its own task, because nothing polls the body while the client does not read.
         let mut holding = Task::spawn(holding);
         let end = async move {
             holding.join().await;
@@ -126,7 +129,8 @@ impl OwnerLayer {
         Ok(Served::Wrapped(response.map(until_end)))
     }
 
-    /// Finds out whether `response` goes on after its head. Runs under the guard.
+    /// Finds out whether `response` continues after its head, as a stream or an upgraded
+    /// connection. Runs under the guard.
     fn inspect<R: Body>(
         &self,
         request: &Classified,
@@ -152,8 +156,8 @@ impl OwnerLayer {
         }
     }
 
-    /// Returns what is left of a request without a response: all of it if no handler has seen it, or the head of an
-    /// `interrupted` read.
+    /// Returns what is left of a request without a response: all of it if no handler has seen it,
+    /// or the head of an `interrupted` read.
     fn unserved<B, R>(
         &self,
         request: &Classified,
@@ -185,7 +189,8 @@ impl OwnerLayer {
     }
 }
 
-/// Returns whether `response` reports a fault of the server. A gRPC status counts only if it is in the head.
+/// Returns whether `response` reports a fault of the server. A gRPC status counts only if it is in
+/// the head.
 fn is_server_error<B>(response: &Response<B>) -> bool {
     // Unknown, DeadlineExceeded, Internal, Unavailable and DataLoss.
     let is_fault = |grpc_status: &HeaderValue| {

@@ -1,7 +1,8 @@
 //! [`RouterHandler`]: serves an axum `Router` for [`ClusterKit::serve`](crate::ClusterKit::serve).
 //!
-//! On the application's own port, the owner reads a body of any size. So it must also take one that another node has
-//! forwarded from there. A `Router` accepts a streamed body, although the signature of `serve` does not require that.
+//! On the application's own port, the owner reads a body of any size. So the owner must also accept
+//! such a body when another node has forwarded it from that port. A `Router` accepts a streamed
+//! body, although the signature of `serve` does not require that.
 
 use async_trait::async_trait;
 use axum::Router;

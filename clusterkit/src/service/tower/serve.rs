@@ -1,5 +1,5 @@
-//! [`ClusterKit::serve`] and its variants: the application's service on the cluster port, and the node's endpoints on a
-//! port of the application.
+//! [`ClusterKit::serve`] and its variants: the application's service on the cluster port, and the
+//! node's endpoints on a port of the application.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,9 +29,10 @@ use crate::service::backend::NodeBackend;
 
 /// # The application's routes
 impl Options {
-    /// Lets `service` handle all requests to the port of the cluster whose paths are not the cluster's, even while the
-    /// node is still looking for its cluster. [`ClusterKit::serve`] has the details. Use that function for a service
-    /// that needs the node, as [`OwnerLayer`](crate::routing::OwnerLayer) does.
+    /// Lets `service` handle all requests to the port of the cluster whose paths are not the
+    /// cluster's, even while the node is still looking for its cluster. [`ClusterKit::serve`] has
+    /// the details. Use that function for a service that needs the node, as
+    /// [`OwnerLayer`](crate::routing::OwnerLayer) does.
     pub fn serve<S, R>(mut self, service: S) -> Self
     where
         S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
@@ -51,24 +52,29 @@ impl Options {
 }
 
 impl ClusterKit {
-    /// Lets `service` handle all requests to the port of the cluster whose paths are not the cluster's: an axum
-    /// `Router`, for example. It replaces an earlier service. These paths are reserved: everything below `/v1/` and
-    /// `/peer/`, `/health`, `/ready` and `/metrics`, and from the Go releases `/cluster`, `/partitions`, `/nodes`,
-    /// `/consensus` and `/join`.
+    /// Lets `service` handle all requests to the port of the cluster whose paths are not the
+    /// cluster's: an axum `Router`, for example. It replaces an earlier service. These paths are
+    /// reserved: everything below `/v1/` and `/peer/`, `/health`, `/ready` and `/metrics`, and from
+    /// the Go releases `/cluster`, `/partitions`, `/nodes`, `/consensus` and `/join`.
     ///
-    /// In a cluster that is not secured, every client that reaches this port can also remove nodes. So give a public
-    /// service a port of its own, with [`Options::service`] and [`OwnerLayer::service`](crate::routing::OwnerLayer::service).
-    /// On loopback, such a node refuses the requests of [foreign web pages](Self::foreign_origin).
+    /// In a cluster that is not secured, every client that reaches this port can also remove nodes.
+    /// So give a public service a port of its own, with [`Options::service`] and
+    /// [`OwnerLayer::service`](crate::routing::OwnerLayer::service). On loopback, such a node
+    /// refuses the requests of [foreign web pages](Self::foreign_origin).
     ///
-    /// Until this function is called, these requests go to the service of [`Options::serve`], or get status 503.
+    /// Until this function is called, these requests go to the service of [`Options::serve`], or
+    /// get status 503.
     ///
-    /// Requests run on the async runtime that started the node, with their whole body, up to 16 MiB. Clients may use
-    /// HTTP/1.1 or HTTP/2, which gRPC needs: without TLS, HTTP/2 requires prior knowledge. The service can stream its
-    /// response and upgrade the connection. For streamed requests, use [`Self::serve_streaming`]. When the node stops,
-    /// responses are sent to their end; one that is idle for half a second is aborted, and so are upgraded connections.
+    /// Requests run on the async runtime that started the node, with their whole body buffered, up
+    /// to 16 MiB. Clients may use HTTP/1.1 or HTTP/2, which gRPC needs. Without TLS, HTTP/2
+    /// requires prior knowledge. The service can stream its response and upgrade the connection.
+    /// For streamed requests, use [`Self::serve_streaming`]. When the node stops, responses are
+    /// sent to their end, but a response that is idle for half a second is aborted, and so are
+    /// upgraded connections.
     ///
-    /// With the feature `axum`, a `Router` also takes larger bodies that an [`OwnerLayer`](crate::routing::OwnerLayer) forwards from the
-    /// application's own port. For any other service, the layer applies the limit there too, on every node.
+    /// With the feature `axum`, a `Router` also takes larger bodies that an
+    /// [`OwnerLayer`](crate::routing::OwnerLayer) forwards from the application's own port. For any
+    /// other service, the layer applies the limit there too, on every node.
     pub fn serve<S, R>(&self, service: S)
     where
         S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
@@ -87,11 +93,12 @@ impl ClusterKit {
         );
     }
 
-    /// Does the same as [`Self::serve`], but `service` gets each request at once and reads its body while it arrives:
-    /// for large uploads, and for gRPC calls that stream requests.
+    /// Does the same as [`Self::serve`], but `service` gets each request at once and reads its body
+    /// while it arrives: for large uploads, and for gRPC calls that stream requests.
     ///
-    /// The body has no size limit, so the service must set one. The extractors of axum and the messages of tonic have one
-    /// by default. Over HTTP/1.1, a body fails after 60 s without data, except that of a gRPC call.
+    /// The body has no size limit, so the service must set one. The extractors of axum and the
+    /// messages of tonic have a limit by default. Over HTTP/1.1, a body fails after 60 s without
+    /// data, unless it belongs to a gRPC call.
     pub fn serve_streaming<S, R>(&self, service: S)
     where
         S: Service<Request<StreamedBody>, Response = Response<R>> + Clone + Send + Sync + 'static,
@@ -103,11 +110,12 @@ impl ClusterKit {
         self.set_handler(StreamingHandler::new(OnClusterPort(service)), false);
     }
 
-    /// Returns why a request with `headers` should get status 403: it comes from a web page of another origin, or names a host
-    /// that this node does not have. A port of the application needs this check if it is on loopback, and has no login.
+    /// Returns why a request with `headers` should get status 403: it comes from a web page of
+    /// another origin, or names a host that this node does not have. A port of the application
+    /// needs this check if it is on loopback, and has no login.
     ///
-    /// It is the check of the node's own port. So it accepts [`Options::allow_origin`], and returns `None` unless the node is
-    /// unsecured and on loopback.
+    /// This is the same check as on the node's own port. So it honours [`Options::allow_origin`],
+    /// and returns `None` unless the node is unsecured and on loopback.
     #[must_use]
     pub fn foreign_origin(&self, headers: &HeaderMap) -> Option<String> {
         self.inner
@@ -127,13 +135,15 @@ impl ClusterKit {
         self.inner.program.store(Some(Arc::new(program)));
     }
 
-    /// Returns what operators and clients of the cluster use, such as `/v1/topology` and `/metrics`, as a service for
-    /// another server of the application. With axum: `router.nest_service("/cluster", ck.endpoints())`.
+    /// Returns the endpoints that operators and clients of the cluster use, such as `/v1/topology`
+    /// and `/metrics`, as a service for another server of the application. With axum:
+    /// `router.nest_service("/cluster", ck.endpoints())`.
     ///
     /// Other nodes do not use it: they need the port of the cluster.
     ///
-    /// In a cluster that is not secured, every client that reaches these paths can remove nodes. In a secured one,
-    /// clients send a token: give the other server TLS, or the token crosses the network in the clear.
+    /// In a cluster that is not secured, every client that reaches these paths can remove nodes. In
+    /// a secured one, clients send a token: give the other server TLS, or the token crosses the
+    /// network in the clear.
     #[must_use]
     pub fn endpoints(&self) -> Endpoints {
         let backend = NodeBackend::new(Arc::clone(&self.inner)).without_app();
@@ -143,7 +153,7 @@ impl ClusterKit {
     }
 }
 
-/// Runs requests on the runtime of the application, so that they cannot block that of the node.
+/// Runs requests on the application's runtime, so that they cannot block the node's runtime.
 struct OnAppRuntime<H> {
     handler: Arc<H>,
     runtimes: Runtimes,

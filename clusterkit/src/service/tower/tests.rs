@@ -17,7 +17,8 @@ use super::OwnerLayer;
 use crate::config::profile::Profile;
 use crate::testing::TestCluster;
 
-/// Responds with a body of unknown length that is not axum's. It fails after 4 MiB if the path is `/broken`.
+/// Responds with a body of unknown length that is not axum's. It fails after 4 MiB if the path is
+/// `/broken`.
 #[derive(Clone)]
 struct Download;
 

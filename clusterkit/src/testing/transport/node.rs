@@ -13,7 +13,8 @@ use super::receiver::{CLUSTER, Receiver, echo};
 use crate::config::options::validate::check_peer_transport;
 use crate::member::peer_addresses::Routes;
 
-/// The bytes of a body that a violation shows. They name the receiver, the kind and the request.
+/// How many bytes of a body a violation shows. These first bytes name the receiver, the kind and
+/// the request.
 const SHOWN_BYTES: usize = 40;
 
 /// The result of one check: what was found, if it has failed.
@@ -85,7 +86,8 @@ impl Pair<'_> {
         }
     }
 
-    /// Makes a round trip with a stalling `body`, which the receiver holds until `meanwhile` has ended.
+    /// Makes a round trip with a stalling `body`, which the receiver holds until `meanwhile` has
+    /// ended.
     pub(super) async fn hold(
         self,
         kind: RpcKind,

@@ -1,4 +1,5 @@
-//! [`Receiver`]: the real server and peer endpoint of a node, in front of a handler that does what each request orders.
+//! [`Receiver`]: the real server and peer endpoint of a node, in front of a handler that does what
+//! each request orders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +37,7 @@ const HEAD_BYTES: usize = 64;
 pub(super) enum Order {
     /// Respond with [`echo`].
     Echo,
-    /// The same, but only after [`Receiver::release`].
+    /// Respond like `Echo`, but only after [`Receiver::release`].
     Stall,
     Refuse,
     Fail,
@@ -57,7 +58,8 @@ impl Order {
     }
 }
 
-/// Returns the response of `member` to a request: its id, the kind and the body, or nothing for an empty body.
+/// Returns the response of `member` to a request: its id, the kind and the body, or nothing for an
+/// empty body.
 pub(super) fn echo(member: RaftId, kind: RpcKind, body: &[u8]) -> Bytes {
     if body.is_empty() {
         return Bytes::new();
@@ -154,7 +156,8 @@ impl Receiver {
 #[derive(Clone)]
 struct Script {
     member: RaftId,
-    /// Counts the requests with a body. A transport may send empty ones of its own, as gRPC does on a new connection.
+    /// Counts the requests that have a body. A transport may send empty requests of its own, as
+    /// gRPC does on a new connection.
     received: watch::Sender<BTreeMap<RequestKey, usize>>,
     released: watch::Sender<BTreeSet<Bytes>>,
 }

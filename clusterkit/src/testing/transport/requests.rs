@@ -1,6 +1,7 @@
 //! The checks of requests between running nodes. `../transport.rs` names the rule of each.
 //!
-//! Except in [`equal`], no two requests have the same kind and begin alike, so that a receiver can detect duplicates.
+//! Except in [`equal`], no two requests have the same kind and the same first bytes, so that a
+//! receiver can detect duplicates.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
@@ -20,22 +21,26 @@ use super::receiver::{CLUSTER, Order, is_pattern, pattern};
 /// The number of seeds for [`random`].
 pub(super) const SEEDS: u64 = 6;
 
-/// A kind with large requests, one with large responses, and their size. The first size is the contract's. A snapshot of
-/// the contract's 1 GiB would need several times that in memory, so the second only exceeds the usual limits.
+/// The largest messages. Each entry has a kind for a large request, a kind for a large response,
+/// and their size. The first size is the limit of the transport contract. A snapshot of the
+/// contract's 1 GiB would need several times that in memory, so the second size only exceeds the
+/// usual limits.
 ///
-/// `Join` uses no link, on which the 64 MiB include the head of the response.
+/// The 64 MiB response is tested with `Join`, which does not use a link. On a link, the 64 MiB
+/// would include the head of the response.
 pub(super) const LARGEST: [(RpcKind, RpcKind, usize); 2] = [
     (RpcKind::Append, RpcKind::Join, 64 << 20),
     (RpcKind::Snapshot, RpcKind::FollowSnapshot, 129 << 20),
 ];
 
-/// More than a socket buffers, and above the default message limit of gRPC and of common message buses.
+/// More than a socket buffers, and above the default message limit of gRPC and of common message
+/// buses.
 const LARGE_BYTES: usize = 5 << 20;
 
 /// Longer than the usual default timeout of 5 s, and far below the node's 30 s.
 const LONG_POLL: Duration = Duration::from_secs(6);
 
-/// The requests that are in flight together.
+/// The number of requests that are in flight together.
 const CONCURRENT: usize = 16;
 
 pub(super) async fn every_kind(pair: Pair<'_>) -> Checked {
@@ -105,7 +110,8 @@ pub(super) async fn slow(pair: Pair<'_>, per_kind: usize) -> Checked {
         .map(drop)
 }
 
-/// Lets the response to a cancelled request arrive before the next request, and then while the next one waits.
+/// Lets the response to a cancelled request arrive before the next request, and then while the next
+/// one waits.
 pub(super) async fn late_responses(pair: Pair<'_>) -> Checked {
     for kind in [RpcKind::Append, RpcKind::Program, RpcKind::Snapshot] {
         let stalling = |name: &str| Order::Stall.with(format!("{name} {kind}"));
@@ -121,7 +127,8 @@ pub(super) async fn late_responses(pair: Pair<'_>) -> Checked {
     Ok(())
 }
 
-/// Exhausts a pool of up to 128 slots, if a cancelled request keeps its slot.
+/// Cancels 128 requests. This exhausts a pool of up to 128 slots if a cancelled request keeps its
+/// slot.
 pub(super) async fn many_cancelled(pair: Pair<'_>) -> Checked {
     for number in 0..128 {
         let body = Order::Stall.with(format!("cancelled {number}"));
@@ -132,7 +139,7 @@ pub(super) async fn many_cancelled(pair: Pair<'_>) -> Checked {
         .await
 }
 
-/// Holds one request while so many others pass that an id of one byte repeats.
+/// Holds one request while 256 others overtake it, so that a request id of one byte would repeat.
 pub(super) async fn overtaken(pair: Pair<'_>) -> Checked {
     let kind = RpcKind::Program;
     let send = |number| pair.round_trip(kind, Order::Echo.with(format!("passing {number}")));
@@ -146,7 +153,8 @@ pub(super) async fn overtaken(pair: Pair<'_>) -> Checked {
         .await
 }
 
-/// Sends requests of random kinds and sizes between all nodes at once, and lets them complete in a random order.
+/// Sends requests of random kinds and sizes between all nodes at once, and lets them complete in a
+/// random order.
 pub(super) async fn random(nodes: &[Node; 3], seed: u64) -> Checked {
     let mut held = Vec::new();
     let mut calls = Vec::new();

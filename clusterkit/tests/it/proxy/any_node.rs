@@ -24,7 +24,8 @@ impl Pair {
             .await
     }
 
-    /// Uploads `length` bytes, and returns the status and the body. Reads while it writes, as a refusal may come early.
+    /// Uploads `length` bytes, and returns the status and the body. Reads while it writes, as a
+    /// refusal may come early.
     async fn upload(&self, address: &str, length: usize, is_chunked: bool) -> (String, String) {
         let (headers, [before, after, end]) = if is_chunked {
             (
@@ -192,7 +193,7 @@ async fn the_applications_503_has_no_effect_and_that_of_a_proxy_between_nodes_ma
         "without a layer"
     );
 
-    // A server without ClusterKit stands for the proxy in front of the owner's service.
+    // A server without ClusterKit plays the proxy in front of the owner's service.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = listener.local_addr().unwrap().to_string();
     let mut servers = JoinSet::new();

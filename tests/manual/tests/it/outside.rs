@@ -1,5 +1,6 @@
-//! Every program of the documentation compiles in a crate outside of this workspace that depends on only one of our
-//! crates: the one that the program names. `clusterkit-sqlite` is always used together with `clusterkit-replica`.
+//! Every program of the documentation compiles in a crate outside of this workspace that depends on
+//! only one of our crates: the one that the program names. `clusterkit-sqlite` is always used
+//! together with `clusterkit-replica`.
 
 use std::fs;
 use std::path::Path;
@@ -28,7 +29,7 @@ tracing-opentelemetry = { version = "0.34", default-features = false }
 tracing-subscriber = { version = "0.3", default-features = false, features = ["fmt", "registry"] }
 "#;
 
-/// What begins each program in the file that `build.rs` writes.
+/// The text with which each program begins in the file that `build.rs` writes.
 const BEGINS: &str = "#[allow(clippy::all";
 
 #[test]
@@ -67,7 +68,7 @@ fn a_program_needs_no_other_crate_of_ours_than_the_one_it_names() {
     assert_eq!(found, programs.len(), "a program names several crates");
     let workspace = "[workspace]\nmembers = [\"uses-*\"]\nresolver = \"3\"\n";
     fs::write(dir.path().join("Cargo.toml"), workspace).unwrap();
-    // The versions that the workspace has downloaded already.
+    // Use the versions that the workspace has already downloaded.
     fs::copy(root.join("Cargo.lock"), dir.path().join("Cargo.lock")).unwrap();
     let checked = Command::new(env!("CARGO"))
         .args(["check", "--offline", "--target-dir"])

@@ -33,11 +33,12 @@ include!(concat!(env!("OUT_DIR"), "/printed.rs"));
 const README: &str = include_str!("../../../../README.md");
 const START: &str = include_str!("../../../../docs/tutorials/start.md");
 const CALLS: &str = include_str!("../../../../docs/guides/replica/typed-calls.md");
-/// What the README's `cargo xtask dev` runs after its build. The step `examples` of `cargo xtask test` runs that command itself.
+/// The command that the README's `cargo xtask dev` runs after its build. The step `examples` of
+/// `cargo xtask test` runs `cargo xtask dev` itself.
 const DEV: &str = "target/debug/clusterkit dev -- target/debug/kv";
 /// The address of the node of a service.
 const NODE: &str = "127.0.0.1:8080";
-/// Asks until the node runs.
+/// A curl command that retries until the node runs.
 const CURL: &str = "curl --silent --fail --retry 30 --retry-delay 1 --retry-connrefused";
 const TEST: &str = "printed::the_documentation_runs_as_printed";
 /// Names the program that this process runs.
@@ -54,7 +55,8 @@ fn the_documentation_runs_as_printed() {
     } else if env::var_os(ISOLATED).is_some() || !may_isolate() {
         run_programs(|kind| kind != Kind::Client);
         run_cluster();
-        // These two pair today's pages with their programs.
+        // These two checks pair the current pages with their programs, so they are skipped for a
+        // released manual.
         if option_env!("RELEASED_MANUAL").is_none() {
             run_first_program();
             run_notes();
@@ -69,8 +71,8 @@ fn the_documentation_runs_as_printed() {
     }
 }
 
-/// Returns a command that runs `script` in a network with only a loopback. All its processes end
-/// with it.
+/// Returns a command that runs `script` in a network namespace with only a loopback interface. All
+/// processes of the script end with the command.
 fn isolate(script: &str) -> Command {
     let mut command = Command::new("unshare");
     let namespaces = ["--user", "--map-root-user", "--net", "--pid", "--fork"];
@@ -141,7 +143,8 @@ fn run_cluster() {
     run_programs(|kind| kind == Kind::Client);
 }
 
-/// Runs the program of `docs/tutorials/start.md` as a cluster, and sends the requests that the page shows.
+/// Runs the program of `docs/tutorials/start.md` as a cluster, and sends the requests that the page
+/// shows.
 fn run_first_program() {
     let shown_at = START
         .lines()
@@ -170,7 +173,8 @@ fn run_first_program() {
     assert_eq!(count, 2);
 }
 
-/// Starts the nodes of `docs/guides/replica/typed-calls.md`, each in a shell of its own, and sends the requests that follow there.
+/// Starts the nodes of `docs/guides/replica/typed-calls.md`, each in a shell of its own, and sends
+/// the requests that follow there.
 fn run_notes() {
     let dir = with_programs(&["examples/notes"]);
     let blocks = shell_blocks(CALLS);
@@ -188,7 +192,8 @@ fn run_notes() {
             &format!("{CURL} --retry-all-errors 127.0.0.1:{port}/v1/ready"),
             dir.path(),
         );
-        // The program sets its service a moment later. Until then the answer is 503, which curl repeats.
+        // The program sets its service a moment later. Until then the response is 503, which curl
+        // retries.
         let served = format!("curl --silent --retry 30 --retry-delay 1 127.0.0.1:{port}/");
         answer(&served, dir.path());
     }

@@ -1,4 +1,5 @@
-//! The loads of the model, as requests per second for each partition, and the benchmark run that measures one.
+//! The load patterns of the model, as requests per second for each partition, and the benchmark run
+//! that measures one pattern.
 
 use clusterkit_core::load::BalanceMode;
 use fastrand::Rng;
@@ -13,7 +14,7 @@ const ZIPF_KEYS: u32 = 1_000_000;
 /// Noise is correlated over this many seconds.
 const NOISE_SECONDS: f64 = 60.0;
 
-/// The samples in half an hour.
+/// The number of samples in half an hour.
 const HALF_HOUR: usize = 120;
 
 /// How the requests spread over the partitions.
@@ -22,9 +23,10 @@ pub(crate) enum Pattern<'a> {
     Uniform,
     /// Zipf 0.99 over a million keys.
     Zipf,
-    /// Two tenants for every three nodes, each with 20 to 70 % of a node's load. The rest is uniform.
+    /// Two tenants for every three nodes, each with 20 to 70 % of a node's load. The rest is
+    /// uniform.
     Tenants,
-    /// The same, with new tenants every half hour.
+    /// Like `Tenants`, but with new tenants every half hour.
     ChangingTenants,
     /// The requests of each key.
     Trace(&'a [f64]),
@@ -74,13 +76,16 @@ impl Noise {
     }
 }
 
-/// The means of minutes 30 to 90 of some runs. Load is that of the rates without their noise.
+/// The means over minutes 30 to 90 of several runs. The load is computed from the rates without
+/// their noise.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Figures {
-    /// The load of the busiest node over the mean: with balancing, and by count.
+    /// The load of the busiest node divided by the mean load: with balancing by load, and with
+    /// placement by partition count alone.
     pub(crate) by_load: f64,
     pub(crate) by_count: f64,
-    /// The same for the best placement: 1, or the hottest partition.
+    /// The same ratio for the best possible placement. It is 1, or the hottest partition's load
+    /// over the mean if that is higher.
     pub(crate) bound: f64,
     /// The steps in that hour, in percent of the partitions.
     pub(crate) steps_percent: f64,

@@ -1,6 +1,8 @@
-//! The balancer over hours: random clusters, loads, disks, failures and operators' moves, with checkers on every round.
+//! The balancer over hours: random clusters, loads, disks, failures and operators' moves, with
+//! checkers on every round.
 //!
-//! Each seed of the core level runs it too. The full level has the same balancer on real nodes, but only for seconds.
+//! Each seed of the core level also runs this simulation. The full level has the same balancer on
+//! real nodes, but only for seconds.
 
 #[allow(dead_code, reason = "the benchmark of xtask uses the rest")]
 mod loads;
@@ -21,7 +23,8 @@ use clusterkit_sim::{Checker, FaultSchedule, SeedOutcome, Violation};
 use self::loads::{Noise, Pattern};
 use self::model::{INTERVAL, Model, place};
 
-/// The limits that the manual promises. They are repeated here, so that the balancer cannot change them.
+/// The limits that the manual promises. They are repeated here, so that the balancer cannot change
+/// them.
 const HANDOVERS_MAX: usize = 8;
 const REST_SAMPLES: u32 = 40;
 const PIN_SAMPLES: u32 = 240;
@@ -61,7 +64,8 @@ pub fn run(seed: u64) -> Result<(), Violation> {
     ))
 }
 
-/// Runs the seed of `outcome`, unless it has failed already, and adds the result.
+/// Runs the balancer simulation with the seed of `outcome`, unless that seed has already failed,
+/// and adds the result to `outcome`.
 pub fn run_after(outcome: &mut SeedOutcome) {
     if outcome.violation.is_none() {
         clusterkit_sim::internal::begin_checks();
@@ -77,7 +81,7 @@ struct Run {
     rates: Vec<f64>,
     noise: Noise,
     samples: u32,
-    /// The sample until which each partition must stay.
+    /// For each partition, the sample until which it must not move again.
     rests_until: BTreeMap<PartitionId, u32>,
 }
 
@@ -192,7 +196,7 @@ impl Run {
         self.check_full_nodes(&before)
     }
 
-    /// Takes a sample, and checks its round. Returns whether that had steps.
+    /// Takes a sample, and checks the resulting round. Returns whether the round had steps.
     fn sample(&mut self, rates: &[f64]) -> Result<bool, Violation> {
         let before = self.model.state.clone();
         let used: BTreeMap<_, _> = self
@@ -234,8 +238,9 @@ impl Run {
         Ok(true)
     }
 
-    /// Returns how many replicas and how many primaries a plan would move if no disk were full. Which of these moves a
-    /// full disk prevents depends on ties. A failover ends an operator's pin, so the primaries of `failing` have none.
+    /// Returns how many replicas and how many primaries a plan would move if no disk were full.
+    /// Which of these moves a full disk prevents depends on ties. A failover ends an operator's
+    /// pin, so the partitions whose primary is `failing` count as not pinned.
     fn plan_effect(&self, failing: Option<RaftId>) -> (u32, u32) {
         let mut request = self.model.plan_request();
         let pins = request.input.frozen.iter_mut();
@@ -280,7 +285,8 @@ impl Run {
         Ok(())
     }
 
-    /// Checks that no plan since `before` has given a replica to a nearly full node, while another one had room.
+    /// Checks that no plan since `before` has given a replica to a nearly full node, while another
+    /// one had room.
     fn check_full_nodes(&self, before: &ClusterState) -> Result<(), Violation> {
         let state = &self.model.state;
         let live = self.live();

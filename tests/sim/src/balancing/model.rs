@@ -1,6 +1,8 @@
-//! [`Model`]: the real state machine, placement and balancer under a given load. Moves take no time.
+//! [`Model`]: the real state machine, placement and balancer under a given load. Moves take no
+//! time.
 
-// xtask compiles this file and `loads.rs` too, for its benchmark. They must import nothing from this crate.
+// `xtask/bench` also compiles this file and `loads.rs`, for its benchmark. They must import nothing
+// from this crate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +23,7 @@ use clusterkit_core::time::UnixMillis;
 /// The time between two samples.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(15);
 
-/// The moves of all plans that are due must end within so many passes.
+/// The moves of all plans that are due must end within this many passes.
 const PASSES_MAX: usize = 30;
 
 /// A cluster, and what its nodes report.
@@ -185,7 +187,8 @@ impl Model {
             .sum()
     }
 
-    /// Lets one interval pass with these requests per second for each partition. Returns the steps that were taken.
+    /// Lets one interval pass with these requests per second for each partition. Returns the steps
+    /// that were taken.
     pub(crate) fn sample(&mut self, rates: &[f64]) -> Vec<LoadStep> {
         self.now.0 += INTERVAL.as_secs() * 1_000;
         let report = |node| LoadReport {
@@ -233,8 +236,8 @@ impl Model {
         }
     }
 
-    /// Returns the true load of the busiest node, and the least that any placement has, both over the mean. All nodes
-    /// must have the same weight.
+    /// Returns the true load of the busiest node, and the lowest value of it that any placement
+    /// could reach, both divided by the mean load. All nodes must have the same weight.
     pub(crate) fn imbalance(&self, rates: &[f64]) -> (f64, f64) {
         let mut loads = BTreeMap::<_, f64>::new();
         for (partition, rate) in self.state.partitions().iter().zip(rates) {

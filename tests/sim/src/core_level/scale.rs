@@ -1,9 +1,10 @@
-//! The scale run: a large cluster forms, loses a third of its nodes with the leader, and ends balanced.
+//! The scale run: a large cluster forms, loses a third of its nodes with the leader, and ends
+//! balanced.
 //!
-//! The nodes are in three zones, and the leader's zone is lost, so every partition keeps in-sync replicas. Each
-//! node has all nodes as seeds. The checkers of commands, decisions and convergence run, except for the check
-//! of cancelled moves between two decisions. The application has no hooks and no clients: all nodes together would
-//! call a hook hundreds of millions of times.
+//! The nodes are in three zones, and the leader's zone is lost, so every partition keeps in-sync
+//! replicas. Each node has all nodes as seeds. The checkers of commands, decisions and convergence
+//! run, except for the check of cancelled moves between two decisions. The application has no hooks
+//! and no clients: all nodes together would call a hook hundreds of millions of times.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ pub struct ScalePhase {
 /// Runs the scale run of `seed`, and calls `ended` after each phase.
 ///
 /// # Errors
-/// The first invariant that does not hold, or a number of nodes or partitions with which the run is impossible.
+/// The first invariant that does not hold, or a number of nodes or partitions with which the run is
+/// impossible.
 pub fn run_at_scale(
     seed: u64,
     nodes: u32,
@@ -89,7 +91,8 @@ pub fn run_at_scale(
     Ok(())
 }
 
-/// Builds a world with the default timing, in which nothing is planned except the start of all nodes.
+/// Builds a world with the default timing, in which no event is scheduled except the start of all
+/// nodes.
 fn build(seed: u64, nodes: u32, config: ClusterConfig) -> World {
     let options = RunOptions {
         nodes: Some(nodes),
@@ -129,7 +132,8 @@ impl World {
         self.run_until(|world| world.quiet.is_over())
     }
 
-    /// Kills the nodes in the zone of the leader, and runs until the others have replaced their replicas.
+    /// Kills the nodes in the zone of the leader, and runs until the others have replaced their
+    /// replicas.
     fn lose_a_third(&mut self) -> Check {
         let leader = self.log.leader;
         let leader = leader.expect("invariant: a settled cluster has a leader");

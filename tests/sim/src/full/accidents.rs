@@ -1,11 +1,12 @@
-//! Draws the faults of one bad disk, clock, setting or network: as a scene that makes them harmful, or among other faults.
+//! Draws the faults that come from one bad disk, clock, setting or network. Such a fault either
+//! gets a scripted schedule that makes it harmful, or is added to the other faults.
 
 use clusterkit_sim::internal::{FAULTS_BEGIN, LONG, millis};
 use clusterkit_sim::{Fault, FaultSchedule, Rng, ScheduledFault, Side, Unsynced};
 
 const DAY_SECONDS: i32 = 86_400;
 
-/// Returns the faults of a run with `nodes` nodes: mostly those that are `drawn` already.
+/// Returns the faults of a run with `nodes` nodes. Most runs keep the faults in `drawn`.
 pub(super) fn draw_faults(
     rng: &mut Rng,
     nodes: u32,
@@ -45,7 +46,8 @@ pub(super) fn draw_faults(
         lasts,
     };
     match rng.below(20) {
-        // One node lags, and the one with the lost records returns before the intact one.
+        // One node lags, and the node that has lost the end of its WAL returns before the node with
+        // the intact WAL.
         0 | 1 if has_store => {
             let lag = millis(rng, 800, 1_500);
             // After 10 s, protected mode ends and the node is evicted.
@@ -64,7 +66,7 @@ pub(super) fn draw_faults(
             ];
         }
         2 if has_store => faults.push((at + millis(rng, 0, 3_000), lose_end)),
-        // Raft keeps its quorum if it can.
+        // Where possible, few enough nodes are chosen for Raft to keep its quorum.
         3 if has_store => {
             victims.truncate(if nodes >= 5 {
                 2 + rng.index(2)
@@ -94,7 +96,8 @@ pub(super) fn draw_faults(
                 },
             ));
         }
-        // A node gets its primaries back with another profile, and is then cut off.
+        // A node restarts with another timing profile, gets its primaries back, and is then cut
+        // off.
         6 => {
             let restart = Fault::Restart {
                 node,
@@ -143,8 +146,8 @@ pub(super) fn draw_faults(
                 ));
             }
         }
-        // The round trip is within the 20 ms of the profile, but opening a connection takes longer. The reset is too short
-        // for an election, whose entries would open the connections.
+        // The round trip is within the 20 ms of the profile, but opening a connection takes longer.
+        // The reset is too short for an election, whose entries would open the connections.
         11 if !is_on_etcd => {
             let latency = Fault::Latency {
                 extra: millis(rng, 4, 6),

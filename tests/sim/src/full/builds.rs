@@ -1,7 +1,9 @@
-//! The application of a run with [`Fault::MixedBuilds`](clusterkit_sim::Fault::MixedBuilds): each process draws the old or the new
-//! build, until all take the new one at the end. Every acknowledged balance must then be there, on equal replicas.
+//! The application of a run with [`Fault::MixedBuilds`](clusterkit_sim::Fault::MixedBuilds): each
+//! process draws the old or the new build, until all processes run the new build at the end. Every
+//! acknowledged balance must then be stored, and the replicas must be equal.
 //!
-//! Each run draws a [`Difference`] between the builds. In a Deployment, `platform::releases` chooses the build of each pod.
+//! Each run draws a [`Difference`] between the builds. In a Deployment, the module
+//! `platform::releases` of `clusterkit-sim` chooses the build of each pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,21 +25,22 @@ use serde::{Deserialize, Serialize};
 const PARTITIONS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Version 1 stores balances in a unit that is so many times smaller.
+/// Version 1 stores balances in a unit that is smaller by this factor.
 const SCALE: u64 = 10;
 
 /// What the new build adds.
 #[derive(Clone, Copy, Debug)]
 enum Difference {
-    /// An operation, and a variant that the old build would take for its fallback.
+    /// A new operation, and a new enum variant that the old build would decode as its fallback
+    /// variant.
     Operation,
-    /// The operation, a fee and another unit.
+    /// The new operation, a fee, and another unit for balances.
     Version,
     /// A field in the operation, in the state, and in the records on disk.
     Field,
 }
 
-/// The operation of one build. Each one opens the account with its number.
+/// The operation type of one build. Each operation opens the account whose number it carries.
 trait Build: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// What the state in memory has beside the balances.
     type Extra: Clone + Default + Serialize + DeserializeOwned + Send;
@@ -182,7 +185,7 @@ impl<B: Build> State for Accounts<B> {
     }
 }
 
-/// The same, with all balances in one record.
+/// The same state on disk, with all balances in one record.
 impl<B: Build> DiskState for Accounts<B> {
     type Op = B;
     type Answer = u64;
@@ -218,7 +221,8 @@ fn parse(record: Option<Vec<u8>>) -> BTreeMap<u64, u64> {
         .unwrap_or_default()
 }
 
-/// Returns whether a copy is planned that only adds a replica to a partition whose primary serves, and has not started.
+/// Returns whether a copy is planned that only adds a replica to a partition whose primary serves,
+/// and has not started.
 fn awaits_copy(state: &ClusterState) -> bool {
     state.partitions_by_id().any(|(id, partition)| {
         let is_served = partition
@@ -297,7 +301,8 @@ impl Program for Builds {
                     && process.environment().entropy.id()[0] < 170)
         });
         process.observer().note(format_args!("new build: {is_new}"));
-        // A platform takes builds back, and the manual says that such a rollback needs the declaration.
+        // A platform rolls builds back, and the manual says that such a rollback needs the field to
+        // be declared as removed.
         let is_on_platform = process.is_upgraded().is_some();
         let options = if (self.drops_memo || is_on_platform) && !is_new {
             options.removed_field("memo")
@@ -432,7 +437,8 @@ impl Builds {
             while is_new || !process.is_closing() {
                 tokio::time::sleep(PAUSE).await;
             }
-            // As an operator who asks `may-stop`. The run fails if the copy never starts.
+            // Waits like an operator who checks `may-stop` first. The run fails if the copy never
+            // starts.
             while awaits_copy(&node.cluster().log_view().state) {
                 self.books().waited_at = process.true_time();
                 tokio::time::sleep(PAUSE).await;

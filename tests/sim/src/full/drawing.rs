@@ -1,4 +1,5 @@
-//! Draws the faults of a run of our own applications, which get more kinds than the program of a user.
+//! Draws the faults of a run of our own applications, which get more kinds of faults than a user's
+//! application.
 
 use clusterkit_sim::internal::{
     Cast, Plan, Setting, draw_bootstrap, draw_lasting, draw_policy, draw_profile, draw_slow_node,
@@ -7,7 +8,8 @@ use clusterkit_sim::{Fault, FaultKind, FaultSchedule};
 
 use super::{accidents, builds, etcd, mistakes};
 
-/// Returns the plan of a run of `cast`, or of the application that one of its faults needs.
+/// Returns the plan for a run of `cast`. If one of the faults needs another application, the plan
+/// runs that application instead.
 pub(super) fn plan(mut setting: Setting<'_>, cast: Cast) -> Plan {
     let root = setting.root;
     let faults = setting

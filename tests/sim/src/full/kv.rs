@@ -1,7 +1,7 @@
 //! The example key-value service as the [`Program`] of a run, and custom data in the cluster.
 //!
-//! `workload` and `services` have the calls of its clients, and `restores` those of an operator. [`clusterkit_sim::check`] verifies their history
-//! at the end.
+//! `workload` and `services` have the calls of its clients, and `restores` has the calls of an
+//! operator. [`clusterkit_sim::check`] verifies their history at the end.
 
 #[cfg(clusterkit_planted)]
 pub(super) mod bugs;
@@ -38,7 +38,7 @@ const KV_PORT: u16 = 9_080;
 /// Timeout for reading one replica.
 const LOOK_LIMIT: Duration = Duration::from_secs(2);
 
-/// The stores of the runs, with their frequencies.
+/// The stores from which a run draws one. A store that is listed more often is drawn more often.
 const MEDIA: [Medium; 6] = [
     Medium::Disk,
     Medium::Disk,
@@ -47,9 +47,11 @@ const MEDIA: [Medium; 6] = [
     Medium::Database,
     Medium::Memory,
 ];
-/// The sizes of the change feed's history, in bytes: cursors expire in the first one, and never in the last one.
+/// The sizes of the change feed's history, in bytes. Cursors expire with the first size, and never
+/// with the last.
 const FEED_BYTES: [usize; 3] = [6 << 10, 32 << 20, 32 << 20];
-/// How the runs balance by load, with their frequencies.
+/// The load balancing modes from which a run draws one. A mode that is listed more often is drawn
+/// more often.
 const MODES: [BalanceMode; 4] = [
     BalanceMode::Off,
     BalanceMode::Primaries,
@@ -80,13 +82,16 @@ struct Kv {
     workload: Arc<Workload>,
     restores: Restores,
     services: Services,
-    /// The number of the client that restores a backup, if the run has one. The client before it runs `services`.
+    /// The number of the client that restores a backup, if the run has one. The client before it
+    /// runs `services`.
     operator: u32,
-    /// The first node of a secured cluster that served records on a port without TLS.
+    /// The violation for the first node of a secured cluster that served records on a port without
+    /// TLS.
     exposed: OnceLock<Violation>,
 }
 
-/// With the smaller size, a few records fill the write buffer of `OnDisk`.
+/// The memory limits of the store from which a run draws one. With the smaller limit, a few records
+/// fill the write buffer of `OnDisk`.
 const STORE_MEMORY: [usize; 3] = [4 << 10, 4 << 10, clusterkit::Options::DEFAULT_STORE_MEMORY];
 
 /// Options that all nodes have in common.
@@ -98,7 +103,8 @@ struct Shape {
     repair_delay: Duration,
     medium: Medium,
     feed_bytes: usize,
-    /// Whether the ids of events refer to bases, as they do with thousands of partitions.
+    /// Whether the ids of feed events refer to a stored base cursor, as they do with thousands of
+    /// partitions.
     has_short_ids: bool,
     balance: BalanceMode,
     scrub_interval: Duration,
@@ -112,7 +118,7 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
     cast_on(&MEDIA, rng, nodes)
 }
 
-/// As [`cast`], with one of these `media`.
+/// Like [`cast`], but draws the store from `media`.
 pub(super) fn cast_on(media: &[Medium], rng: &mut Rng, nodes: u32) -> Cast {
     let shape = Shape {
         partitions: [4, 8, 8, 16][rng.index(4)],
@@ -237,7 +243,7 @@ impl Program for Kv {
             must_know_outcomes,
             ..
         } = client.verdicts().clone();
-        // A restore refuses writes, and raises the epochs under those in flight.
+        // A restore refuses new writes, and raises the epochs while earlier writes are in flight.
         let restore_begins = restored_at.unwrap_or(Duration::MAX);
         for window in must_know_outcomes {
             if restore_begins < window.end {
@@ -307,8 +313,8 @@ impl Program for Kv {
             };
             let checked = checking.await;
             match checked {
-                // The primary finishes a write that some copies lack. A drained member may leave
-                // while it is asked.
+                // These failures can be transient: the primary may still be finishing a write that
+                // some replicas lack, and a drained member may leave while it is being read.
                 Err(found)
                     if matches!(&*found.rule, "replicas-differ" | "copy-unreadable")
                         && client.true_time() < until =>
@@ -415,7 +421,8 @@ async fn check_balanced(client: &SimClient, router: &Router) -> Result<(), Viola
         let answer = http
             .json::<RebalanceDocument>(&node.address, request.clone())
             .await;
-        // The scrub may find old damage at any time. The audit has a deadline for its repair.
+        // The scrub may find old damage at any time. The audit has its own deadline for repairing
+        // that damage.
         let settled = HttpRequest::get("/v1/settled").timeout(LOOK_LIMIT);
         let is_repairing = answer.as_ref().is_ok_and(|plan| !plan.moves.is_empty())
             && http

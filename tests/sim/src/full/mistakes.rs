@@ -1,7 +1,8 @@
-//! The application of a run with [`Fault::Mistake`](clusterkit_sim::Fault::Mistake): a bank whose `apply` has an ordinary [`Mistake`].
+//! The application of a run with [`Fault::Mistake`](clusterkit_sim::Fault::Mistake): a bank whose
+//! `apply` has an ordinary [`Mistake`].
 //!
-//! No read may see half of a transfer, every acknowledged transfer must stay, and the replicas must end equal. Only the mistakes
-//! that make states differ may raise the alarm `divergence`.
+//! No read may see half of a transfer, every acknowledged transfer must stay, and the replicas must
+//! end equal. Only the mistakes that make states differ may raise the alarm `divergence`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::resume_unwind;
@@ -25,22 +26,25 @@ use serde_json::{Value, json};
 const PARTITIONS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How often the operator allows a refused operation again, so that the replicas keep diverging.
+/// The number of turns after which the operator allows a refused operation again, so that the
+/// replicas keep diverging.
 const ACKNOWLEDGE_EVERY: u64 = 250;
 
-/// The size of [`Accounts::terms`]. A small state is hashed after each write, and its answers are then never compared.
+/// The size of [`Accounts::terms`], which pads the state. A small state is hashed after each write,
+/// and its answers are then never compared.
 const TERMS_BYTES: usize = 4_096;
 
-/// The variants are in the order of the fault's numbers.
+/// A mistake in `apply`. The variants are in the order of the fault's `number`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Mistake {
     /// The amount is random.
     Random,
     /// Some transfers panic or reject after their debit.
     HalfWay,
-    /// The new build moves another amount, without a version.
+    /// The new build transfers a different amount, but declares no new version.
     ChangedRule,
-    /// None: a text in the answer lists the balances in any order, and the new build adds a field to it.
+    /// No real mistake: a text in the answer lists the balances in any order, and the new build
+    /// adds a field to the answer.
     OtherAnswers,
 }
 
@@ -94,7 +98,7 @@ impl Accounts {
         self.balances[0] -= amount;
         save(self);
         if transfer.fails() && transfer.number.is_multiple_of(7) {
-            // Without the hook of a panic, which would print it.
+            // `resume_unwind` skips the panic hook, which would print the panic.
             resume_unwind(Box::new("there is no such payee"));
         } else if transfer.fails() {
             return Rejection::new("there is no such payee").into();
@@ -145,7 +149,8 @@ impl<const IS_NEW: bool> DiskState for Bank<IS_NEW> {
 struct Mistaken {
     mistake: Mistake,
     is_on_disk: bool,
-    /// Otherwise the nodes have the settings of production, with a faster scrub.
+    /// Whether the replicas are compared after every write. Otherwise the nodes have the production
+    /// settings, with a faster scrub.
     checks_every_write: bool,
     books: Mutex<Books>,
 }
@@ -156,7 +161,8 @@ struct Books {
     acknowledged: BTreeMap<u64, PartitionId>,
     /// The first read that has seen half of a transfer.
     half_applied: Option<String>,
-    /// The partitions that wait for their last write, and those whose final transfers are still to be read into `found`.
+    /// The partitions that wait for their last write. `unread` has the partitions whose final
+    /// transfers are still to be read into `found`.
     untouched: BTreeSet<PartitionId>,
     unread: BTreeSet<PartitionId>,
     found: BTreeSet<u64>,

@@ -1,8 +1,8 @@
 //! The applications that run at the full level, on the machines of `clusterkit-sim`.
 //!
-//! `kv` is the example key-value service, whose clients (`workload`) record a history. Some faults replace it by the
-//! application of `builds` or `mistakes`. `objects` has the durable objects of the agent. `drawing` chooses the faults,
-//! and `etcd` is a model of that control plane.
+//! `kv` is the example key-value service, whose clients (`workload`) record a history. Some faults
+//! replace it by the application of `builds` or `mistakes`. `objects` has the durable objects of
+//! the agent. `drawing` chooses the faults, and `etcd` is a model of etcd as the control plane.
 
 mod accidents;
 mod builds;
@@ -31,7 +31,8 @@ pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
     run_as(seed, options.clone(), kv::cast)
 }
 
-/// Runs `seed` as [`run`] does, with a model of etcd as the control plane. In a schedule, etcd is node 0.
+/// Runs `seed` as [`run`] does, with a model of etcd as the control plane. In a schedule, etcd is
+/// node 0.
 ///
 /// # Panics
 /// If code in the run panics outside of a task.

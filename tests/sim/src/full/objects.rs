@@ -1,7 +1,7 @@
 //! The durable objects of `clusterkit-agent --state` as the [`Program`] of a run.
 //!
-//! Their callers run on the nodes, as applications do beside their agents, and die with them. `checks` verifies what they
-//! have seen.
+//! The callers of the objects run on the nodes, as applications run beside their agents, and they
+//! die with their nodes. `checks` verifies what the callers have seen.
 
 mod callers;
 mod checks;
@@ -25,7 +25,8 @@ use self::callers::Callers;
 use self::checks::Books;
 use super::order::check_order;
 
-/// How long the last requests and alarms may take after the last fault. It outlasts the lock of a dead caller.
+/// How long the last requests and alarms may take after the last fault. It outlasts the lock of a
+/// dead caller.
 const FINISH_MAX: Duration = Duration::from_secs(25);
 
 /// The checks that write after the last fault.
@@ -58,7 +59,7 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32, is_on_etcd: bool) -> Cast {
     Cast {
         has_store: true,
         has_accidents: true,
-        // These two bring their own application, or call `kv`.
+        // The first two faults bring their own application, and the third calls `kv`.
         unwanted: vec![
             FaultKind::MixedBuilds,
             FaultKind::Mistake,

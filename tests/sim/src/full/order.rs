@@ -4,7 +4,7 @@ use clusterkit_sim::check::linear::{self, Linear};
 use clusterkit_sim::check::{History, Outcome};
 use clusterkit_sim::{Checker, SimClient, Violation};
 
-/// Maximum number of situations that the search for an order examines per key.
+/// The maximum number of states that the linearizability checker examines per key.
 const LINEAR_STEPS: u64 = 100_000;
 
 /// Checks that `history` is linearizable.

@@ -1,8 +1,10 @@
-//! An operator who backs the cluster up, and later restores it in place, again and again while the faults go on.
+//! An operator who backs the cluster up, and later restores it in place, again and again while the
+//! faults go on.
 //!
-//! A restore takes the keys back in time. So the clients' history ends with its beginning, and continues with new keys
-//! after its end. At the end of the run, a restore that was interrupted must complete, and the old keys must have the
-//! values of the backup. In some runs, `merge` gives the backup fewer partitions than the cluster has.
+//! A restore takes the keys back in time. So the clients' history ends when the first restore
+//! begins, and continues with new keys after the last restore has ended. At the end of the run, a
+//! restore that was interrupted must complete, and the old keys must have the values of the backup.
+//! In some runs, `merge` gives the backup fewer partitions than the cluster has.
 
 mod merge;
 
@@ -40,9 +42,9 @@ pub(super) struct Restores(Mutex<Progress>);
 
 #[derive(Clone, Debug, Default)]
 struct Progress {
-    /// The directory of the backup, and when that was taken.
+    /// The directory of the backup, and the period in which the backup was taken.
     backup: Option<(Arc<TempDir>, Range<Duration>)>,
-    /// When the first restore began, and when the one after the last success did.
+    /// When the first restore began, and when the first attempt of the latest restore began.
     begun: Option<(Duration, Duration)>,
     is_unfinished: bool,
 }
@@ -147,8 +149,8 @@ impl Restores {
         Ok(())
     }
 
-    /// Checks that each key of `restored` has a value that the backup may have had, or one that may have been written
-    /// after the last restore.
+    /// Checks that each key of `restored` has a value that the backup may have had, or one that may
+    /// have been written after the last restore.
     pub(super) fn check(
         &self,
         history: &History,

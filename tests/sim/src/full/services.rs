@@ -1,4 +1,5 @@
-//! The clients of `kv`'s typed commands, request ids, timers, change feed and locks. `services::checks` verifies what they have seen.
+//! The clients of `kv`'s typed commands, request ids, timers, change feed and locks.
+//! `services::checks` verifies what they have seen.
 
 mod checks;
 mod commands;
@@ -113,7 +114,8 @@ impl Services {
         }
     }
 
-    /// Checks what the clients have seen. Only locks have guarantees that reach beyond `restored_at`.
+    /// Checks what the clients have seen. Only the guarantees of locks still hold after
+    /// `restored_at`.
     pub(super) fn check_history(
         &self,
         me: &SimClient,
@@ -159,7 +161,8 @@ impl Services {
     ) -> Result<(), Violation> {
         let end = Box::pin(self.connect(me).await.finish(is_restored)).await;
         if !is_restored {
-            // The last calls have added to the history, which names a cause more exactly than the final state does.
+            // The last calls have added to the history, and a violation in the history names its
+            // cause more exactly than one in the final state.
             self.check_history(me, None)?;
         }
         end.map_err(|(rule, detail)| Violation::new(rule, detail, me.true_time()))
@@ -186,7 +189,7 @@ impl Caller<'_> {
         seen.increments[number].answers.extend(answer);
     }
 
-    /// Sends increments: new ones, also twice at the same time, and earlier ones again.
+    /// Sends new increments, some of them twice at the same time, and repeats earlier increments.
     async fn count(&self, mut rng: Rng) {
         loop {
             sleep(rng.duration(Duration::ZERO..=REST)).await;
@@ -207,7 +210,7 @@ impl Caller<'_> {
         }
     }
 
-    /// Sets keys that expire, often again at the moment at which they do.
+    /// Sets keys that expire, and often sets a key again at the moment at which it expires.
     async fn set_timers(&self, mut rng: Rng) {
         loop {
             let key = TIMERS[rng.index(TIMERS.len())];
@@ -238,7 +241,7 @@ impl Caller<'_> {
         }
     }
 
-    /// The value is the time to live.
+    /// Sets `key` with a time to live, which is also stored as the value.
     async fn set_expiring(&self, key: &str, ttl_ms: u64) {
         let request = HttpRequest::post(format!("/kv/set?key={key}&ttl_ms={ttl_ms}"));
         let written = self.write(key, request.body(ttl_ms.to_string())).await;
@@ -269,7 +272,8 @@ impl Caller<'_> {
             .last_id
             .clone()
             .unwrap_or_default();
-        // The second subscriber is a page, which also resumes at the ids between events.
+        // The second subscriber acts like a web page, which also resumes from the ids that are sent
+        // between events.
         let request = match subscriber {
             0 => HttpRequest::get("/kv/watch?prefix=s-").header("last-event-id", last_id),
             _ => HttpRequest::get(format!("/kv/watch?prefix=s-&cursor={last_id}")),

@@ -1,6 +1,8 @@
-//! Hot tenants that come and go, so that the balancer moves primaries and replicas among the faults of a run.
+//! Hot tenants that come and go, so that the balancer moves primaries and replicas among the faults
+//! of a run.
 //!
-//! No time passes within a `poll` here, and the clients send few requests. So the nodes report units.
+//! In the simulator, no time passes within a `poll`, and the clients send few requests. So the
+//! nodes report their load in units that the application defines.
 
 use std::time::Duration;
 

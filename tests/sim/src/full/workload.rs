@@ -1,8 +1,9 @@
 //! The calls of the clients in a run, and their record.
 //!
-//! Every write uses its own number as the value, so a value that is read identifies its write.
-//! Most clients overwrite a few keys, one call after the other. Where faults destroy data, one more client keeps a
-//! ledger: it writes new keys at a fixed pace, so that no later write hides a loss and no call that hangs leaves a gap.
+//! Every write uses its own number as the value, so a value that is read identifies its write. Most
+//! clients overwrite a few keys, one call after the other. Where faults destroy data, one more
+//! client keeps a ledger: it writes new keys at a fixed pace, so that no later write hides a loss
+//! and no call that hangs leaves a gap.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -52,11 +53,12 @@ struct State {
     next_value: u64,
     /// The keys of the ledger.
     ledger: Vec<String>,
-    /// What new calls put before their keys.
+    /// The prefix for the keys of new calls.
     prefix: &'static str,
     /// The entity tag of an early topology.
     tag: Option<String>,
-    /// When a node has responded that the outcome of a write is unknown, and its words.
+    /// The times at which a node responded that the outcome of a write is unknown, each with the
+    /// text of the response.
     unknown_outcomes: Vec<(Duration, String)>,
 }
 
@@ -149,7 +151,7 @@ struct Worker {
     work: Arc<Workload>,
     http: HttpClient,
     client: Client,
-    /// The last version that it saw of each key of custom data.
+    /// The last version that this client saw of each key of custom data.
     seen: Vec<Option<LogIndex>>,
 }
 
@@ -196,7 +198,8 @@ pub(super) async fn run(me: SimClient, work: Arc<Workload>) {
     }
 }
 
-/// Writes new keys without waiting for earlier calls, and reads those whose outcome is unknown.
+/// Writes new keys without waiting for earlier calls, and reads back each key whose write has an
+/// unknown outcome.
 async fn keep_ledger(worker: Arc<Worker>) {
     let mut calls = tokio::task::JoinSet::new();
     for number in 0_u64.. {
@@ -256,7 +259,8 @@ impl Worker {
                 let key = self.key();
                 self.get(&key).await;
             }
-            // New entries in the Raft log would confirm the leader even if all its heartbeats timed out.
+            // New entries in the Raft log would confirm the leader even if all its heartbeats timed
+            // out.
             75..90 if !self.me.faults_add_latency() => self.compare_and_set().await,
             _ => self.read_data().await,
         }
@@ -318,7 +322,8 @@ impl Worker {
                 Outcome::Done(Response::Written(None))
             }
             Err(error) => {
-                // The timeouts of these clients are shorter than those that a node counts.
+                // Only a server error is recorded as a failure. These clients time out earlier than
+                // a node counts a request as timed out.
                 if let Some(HttpError::Status { status: 500.., .. }) = error.attempt_error() {
                     self.me.record_request(key, false);
                 }

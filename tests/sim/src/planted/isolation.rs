@@ -1,4 +1,5 @@
-//! The rows of the bugs that let the fault of one node, task or directory spread. `table` explains them.
+//! The rows of the bugs that let the fault of one node, task or directory spread. `table` explains
+//! them.
 
 use clusterkit_sim::Checker;
 

@@ -1,4 +1,5 @@
-//! The rows of the bugs that let a mistake of the application end in wrong data. `table` explains them.
+//! The rows of the bugs that let a mistake of the application end in wrong data. `table` explains
+//! them.
 
 use clusterkit_sim::Checker;
 

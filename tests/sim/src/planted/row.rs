@@ -10,7 +10,8 @@ pub(super) struct Row {
     pub(super) level: Level,
     /// Number of seeds within which the simulator must find the bug.
     pub(super) limit: u64,
-    /// A seed within the limit that has found the bug. It runs first, and saves a long search for as long as it still does.
+    /// A seed within the limit that has found the bug. It runs first, and saves a long search for
+    /// as long as it still finds the bug.
     pub(super) known_seed: Option<u64>,
     /// Effect of the bug, for humans.
     pub(super) breaks: &'static str,

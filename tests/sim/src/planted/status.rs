@@ -1,4 +1,4 @@
-//! The rows of the bugs in what a node says about its cluster. `table` explains them.
+//! The rows of the bugs in what a node reports about its cluster. `table` explains them.
 
 use clusterkit_sim::Checker;
 

@@ -22,7 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Done,
-    /// It had no effect, and will have none.
+    /// The request had no effect, and will have none.
     Refused,
     Unknown,
 }
@@ -40,7 +40,8 @@ async fn send(client: &mut SimClient, request: HttpRequest) -> Outcome {
     }
 }
 
-/// Returns when `client` sends its requests: one every 10 to 60 ms, or `factor` times as long.
+/// Returns the timer by which `client` sends its requests. Its period is 10 to 60 ms, multiplied by
+/// `factor`.
 fn pace(client: &mut SimClient, factor: u64) -> tokio::time::Interval {
     let every = client.rng().within(10..=60) * factor;
     let mut pace = tokio::time::interval(Duration::from_millis(every));
@@ -48,7 +49,8 @@ fn pace(client: &mut SimClient, factor: u64) -> tokio::time::Interval {
     pace
 }
 
-/// Waits after the last fault until `missing` returns `None`. It returns what has not happened yet.
+/// Waits after the last fault until `missing` returns `None`. `missing` describes what has not
+/// happened yet.
 async fn await_progress(
     client: &SimClient,
     rule: &str,
@@ -67,7 +69,8 @@ async fn await_progress(
     }
 }
 
-/// Runs the [`seeds`] up to `last`. `SEEDS=1-100` chooses others, and `SEED=7` prints the trace of one.
+/// Runs the [`seeds`] up to `last`. `SEEDS=1-100` chooses other seeds, and `SEED=7` prints the
+/// trace of one seed.
 #[allow(clippy::print_stdout, reason = "a long run says what it has done")]
 fn check(simulation: Simulation, last: u64) {
     if let Ok(seed) = std::env::var("SEED") {

@@ -1,5 +1,5 @@
-//! Runs a few seeds at the core level: the same seed gives the same run, every invariant holds, and a given schedule is
-//! used. `cargo xtask sim` is for long runs.
+//! Runs a few seeds at the core level: the same seed gives the same run, every invariant holds, and
+//! a given schedule is used. `cargo xtask sim` is for long runs.
 
 use std::time::Duration;
 

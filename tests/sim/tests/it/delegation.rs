@@ -1,4 +1,5 @@
-//! `ClusterKit::delegate` under faults: workers in other processes, which hang at times and outlive their nodes.
+//! `ClusterKit::delegate` under faults: workers in other processes, which hang at times and outlive
+//! their nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -27,7 +28,7 @@ struct Workers {
     /// How many workers in a thousand hang when they are told to stop.
     hanging: u32,
     rng: Mutex<Rng>,
-    /// When each worker may have worked. Its clock is the true time.
+    /// The periods in which each worker may have worked. A worker's clock shows the true time.
     claims: Mutex<Vec<PrimaryClaim>>,
 }
 
@@ -125,11 +126,11 @@ fn simulation(hanging: u32, keeps_delegation: bool) -> Simulation {
         rng: Mutex::new(rng.split("workers")),
         claims: Mutex::default(),
     };
-    // A suspend stops the clock by which a worker's time is given.
+    // A suspend stops the clock on which a worker's deadline is measured.
     (Simulation::new(make).clients(0)).without(&[FaultKind::Suspend])
 }
 
-/// Each ends an ownership before its lease does.
+/// Faults that end an ownership before its lease expires.
 const EARLY_ENDS: [&str; 5] = [
     "2s drain node=2 on=true leave=false",
     "2s restart node=2 older=false lasts=0.05s",

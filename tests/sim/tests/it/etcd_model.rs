@@ -1,11 +1,12 @@
-//! Runs whole clusters on the model of etcd. These tests need no real one.
+//! Runs whole clusters on the model of etcd. These tests need no real etcd.
 
 use clusterkit_sim::{Checker, RunOptions};
 use sim_lab::full;
 
 use crate::verdict::{assert_lost_only_memory, assert_passed};
 
-/// Runs three nodes with exactly `faults`, and returns the trace. Only the checks in `skipped` may be skipped.
+/// Runs three nodes with exactly `faults`, and returns the trace. Only the checks in `skipped` may
+/// be skipped.
 fn survives(seed: u64, faults: &str, skipped: &[Checker]) -> String {
     let options = RunOptions {
         nodes: Some(3),
@@ -24,7 +25,8 @@ fn survives(seed: u64, faults: &str, skipped: &[Checker]) -> String {
 #[test]
 fn the_data_is_back_after_a_start_on_the_wrong_volumes() {
     let trace = survives(2, "2s wrong-volume nodes=1,2,3 lasts=6s", &[]);
-    // No node takes over a secured cluster, and one in memory has nothing to lose.
+    // This seed must have neither a secured cluster, which no node takes over, nor a store in
+    // memory, which has nothing to lose.
     assert!(!trace.contains("TendKeys") && !trace.contains("medium: Memory"));
 }
 

@@ -1,4 +1,5 @@
-//! An application whose hook `Releasing` makes the final copy of a partition, however long that takes.
+//! An application whose hook `Releasing` makes the final copy of a partition, however long that
+//! takes.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 
 const DEADLINE: Duration = Duration::from_millis(300);
 
-/// Stands for work of the application that takes so much virtual time.
+/// Simulates work of the application that takes `time` of virtual time.
 async fn take(time: Duration) {
     timeout(time, pending::<()>()).await.unwrap_err();
 }

@@ -44,7 +44,8 @@ fn survives(seed: u64, nodes: u32, faults: &str) {
     assert_passed(&run(seed, nodes, faults), &[]);
 }
 
-/// The same for faults that stop all replicas of a partition, which only a store on disk can survive.
+/// Like `survives`, but for faults that stop all replicas of a partition, which only a store on
+/// disk can survive.
 fn survives_outage(seed: u64, nodes: u32, faults: &str) {
     const IN_MEMORY: u64 = 3;
     match seed {
@@ -53,7 +54,8 @@ fn survives_outage(seed: u64, nodes: u32, faults: &str) {
     }
 }
 
-/// The directory still names the removed member, which must not get the node rejected at every start.
+/// The data directory still names the removed member. That must not cause the node to be rejected
+/// at every start.
 #[test]
 fn a_node_removed_before_it_was_active_joins_again() {
     for seed in seeds(3) {
@@ -79,7 +81,8 @@ fn a_node_recovers_after_its_disk_was_full() {
     }
 }
 
-/// The next leader must not commit the stale decisions of the deposed leader, which would mark all other nodes down.
+/// The next leader must not commit the stale decisions of the deposed leader, which would mark all
+/// other nodes down.
 #[test]
 fn rule_18_no_node_is_marked_down_when_a_cut_off_leader_returns() {
     for seed in seeds(3) {
@@ -89,7 +92,8 @@ fn rule_18_no_node_is_marked_down_when_a_cut_off_leader_returns() {
     }
 }
 
-/// The leader continues in the same term after it has received no heartbeat for longer than a lease.
+/// The leader continues in the same term after it has received no heartbeat for longer than a
+/// lease.
 #[test]
 fn no_node_is_marked_down_after_all_links_were_cut() {
     for seed in seeds(3) {
@@ -103,7 +107,7 @@ fn no_node_is_marked_down_after_all_links_were_cut() {
     }
 }
 
-/// The leader reads every heartbeat only after its sender has timed out.
+/// The leader reads each heartbeat only after the request has timed out at its sender.
 #[test]
 fn no_node_is_marked_down_while_all_machines_are_overloaded() {
     for seed in seeds(3) {
@@ -111,8 +115,8 @@ fn no_node_is_marked_down_while_all_machines_are_overloaded() {
     }
 }
 
-/// A new connection takes longer than the heartbeat interval, although a round trip does not. In seed 2, no balancer
-/// appends entries, which would open the connections.
+/// A new connection takes longer than the heartbeat interval, although a round trip does not. In
+/// seed 2, no balancer appends entries, which would open the connections.
 #[test]
 fn a_distant_leader_is_confirmed_again_after_its_connections_were_reset() {
     let faults =
@@ -137,7 +141,8 @@ fn nodes_that_stop_together_end_in_time_and_lose_no_data() {
     }
 }
 
-/// The members can find each other only through their seeds and the addresses that they have stored.
+/// The members can find each other only through their seeds and the addresses that they have
+/// stored.
 #[test]
 fn members_that_return_at_new_addresses_form_one_cluster_again() {
     for seed in seeds(3) {
@@ -219,7 +224,7 @@ fn partitions_take_writes_again_while_two_of_five_nodes_stay_down() {
     survives(1, 5, faults);
 }
 
-/// Seed 50 uses `OnDisk`, and its bits hit records that are read.
+/// Seed 50 uses `OnDisk`, and the flipped bits hit records that are read.
 #[test]
 fn flipped_bits_are_not_served_and_the_replica_is_repaired() {
     survives(50, 3, "2.5s damage node=2 pages=false lasts=0.2s");
@@ -255,7 +260,7 @@ fn a_node_with_another_profile_is_never_a_second_owner() {
     }
 }
 
-/// The crash replays the entries with which the time goes back.
+/// After the crash, the node replays the entries that set the time back.
 #[test]
 fn a_reset_of_the_time_after_a_jump_of_all_clocks_costs_no_write() {
     let faults = "2s wrong-clock node=1 seconds=20 lasts=1s\n2s wrong-clock node=2 seconds=20 \
@@ -272,7 +277,7 @@ fn a_reset_of_the_time_after_a_jump_of_all_clocks_costs_no_write() {
     assert!(report.trace.lines().concat().contains("resets the time"));
 }
 
-/// The restored nodes stop as stale or go on, by the seed.
+/// Depending on the seed, the restored nodes either stop because they are stale, or continue.
 #[test]
 fn the_writes_of_both_histories_are_kept_after_a_majority_was_restored() {
     for (seed, nodes) in [(13, 3), (28, 5), (105, 4)]
@@ -315,8 +320,9 @@ fn a_mistake_of_the_application_ends_in_no_wrong_data() {
     }
 }
 
-/// In seed 1, node 3 has halted all its replicas, and the new node must still get its own. In seed 2, the new node has the
-/// old build, and must store the same bytes as the others. The delay only keeps the rollout from ending before that.
+/// In seed 1, node 3 has halted all its replicas, and the new node must still get its replicas. In
+/// seed 2, the new node has the old build, and must store the same bytes as the others. The delay
+/// only keeps the rollout from ending before that.
 #[test]
 fn a_node_that_loses_its_disk_during_a_rollout_gets_equal_replicas() {
     let faults = "2s mixed-builds\n2s restart node=1 older=false lasts=0.1s\n3s restart node=2 \

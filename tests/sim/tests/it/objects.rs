@@ -1,4 +1,5 @@
-//! The durable objects of the agent. `cargo xtask sim --level full --objects` runs them under drawn faults.
+//! The durable objects of the agent. `cargo xtask sim --level full --objects` runs them under drawn
+//! faults.
 
 use clusterkit_sim::RunOptions;
 use sim_lab::full;

@@ -1,4 +1,4 @@
-//! The ownership checker, on examples and against a comparison of all pairs of claims.
+//! Tests the ownership checker on examples, and against a naive comparison of all pairs of claims.
 
 use std::time::Duration;
 

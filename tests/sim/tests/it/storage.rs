@@ -58,7 +58,7 @@ async fn the_raft_library_s_suite_passes_on_a_simulated_disk() {
     assert!(count.into_inner() > 40);
 }
 
-/// A node must not stay primary with a store that accepts no more writes after one failed write.
+/// A node must not stay primary if its store accepts no more writes after one failed write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_full_disk_refuses_writes_and_serves_again_with_space() {
     let disk = disk(1);
@@ -199,12 +199,12 @@ impl Content {
 struct Life {
     disk: SimDisk,
     rng: Rng,
-    /// Content that was acknowledged, or read after a start.
+    /// The content that was acknowledged, or read after a start.
     sure: Content,
-    /// Content if the last write, which was not acknowledged, took effect.
+    /// The content in case the last write, which was not acknowledged, took effect.
     perhaps: Content,
     starts: u64,
-    /// The feature level. With an odd seed, it allows the WAL.
+    /// The feature level. With an odd seed, the level is high enough for the WAL.
     level: u32,
 }
 
@@ -228,7 +228,7 @@ impl Life {
             found == self.sure || found == self.perhaps,
             "the content is not the acknowledged one, with or without the last batch"
         );
-        // Other nodes may have seen it from now on.
+        // From now on, other nodes may have seen this content, so it must not be lost.
         self.sure = found;
         let mut identity = self.sure.identity.clone().unwrap_or_else(|| {
             Identity::new(NodeId::new("node-1").unwrap(), DiskId::from_bytes([1; 16]))
@@ -440,7 +440,7 @@ fn the_wal_exists_only_from_the_floor_on_and_until_the_storage_is_closed() {
         life.write(&storage, 10).unwrap();
         assert_eq!(wal(&life).is_some(), has_wal);
         assert!(Content::read(&storage).unwrap() == life.sure);
-        // Earlier releases read only the mark 1.
+        // Earlier releases open only a storage whose format mark is 1.
         let mark = |storage: &RedbStorage| storage.meta("format").unwrap().unwrap()[0];
         assert_eq!(mark(&storage), 1 + u8::from(has_wal));
         storage.close();

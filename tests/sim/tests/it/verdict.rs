@@ -8,7 +8,8 @@ pub(crate) fn assert_passed(report: &SeedReport, skipped: &[Checker]) {
     assert_eq!(report.outcome.open_checks.excused, 0, "{}", report.faults);
 }
 
-/// Fails unless a run that has stopped all replicas in memory skips only the checks that need their data.
+/// Checks a run that has stopped all replicas of a store in memory. Fails unless the run skips only
+/// the checks that need the lost data.
 pub(crate) fn assert_lost_only_memory(report: &SeedReport) {
     assert_skips_only(
         report,

@@ -1,6 +1,8 @@
-//! The section `agent`: `clusterkit-agent` as a proxy, against nginx, and its failover when its application dies.
+//! The section `agent`: `clusterkit-agent` as a proxy, against nginx, and its failover when its
+//! application dies.
 //!
-//! The application is nginx too, which costs less than any other and so hides least.
+//! The application is nginx too. It costs less than any other application, and so hides the least
+//! of the proxy's cost.
 
 use std::collections::BTreeMap;
 

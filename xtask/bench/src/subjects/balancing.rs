@@ -1,5 +1,5 @@
-//! The section `balancing`: how even the load becomes, and with how many handovers. The simulator's model has the large
-//! clusters, and six `kv` processes the last rows.
+//! The section `balancing`: how even the load becomes, and with how many handovers. The rows for
+//! large clusters come from the simulator's model, and the last rows from six `kv` processes.
 
 #[path = "../../../../tests/sim/src/balancing/loads.rs"]
 mod loads;
@@ -19,10 +19,11 @@ use crate::nodes::{FIRST, Nodes};
 use crate::programs::{Program, Programs};
 use crate::row::{Outcome, Row};
 
-/// The requests for each product of a web shop. The file has its credit.
+/// The requests for each product of a web shop. The file credits its source.
 const TRACE: &str = include_str!("../../data/web12.csv");
 
-/// Nodes and partitions, the number of seeds, and the target for the load over its bound.
+/// For each cluster: its nodes and partitions, the number of seeds, and the target for the ratio of
+/// the load to its bound.
 const CLUSTERS: [((usize, u32), u32, f64); 2] = [((12, 256), 6, 1.10), ((100, 4_096), 2, 1.15)];
 
 pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
@@ -92,7 +93,8 @@ fn simulated() -> Vec<Row> {
     rows
 }
 
-/// Returns the load of the busiest node before and after. A write that fails or is lost fails the rows.
+/// Returns the load of the busiest node before and after balancing. If a write fails or is lost,
+/// the rows fail.
 async fn real(programs: &Programs) -> Outcome<(f64, f64)> {
     let mut cluster = Nodes::prepare(programs.path(Program::Kv)?, NodeArgs::default(), 6)?;
     cluster.set_for_all(&skew::OPTIONS)?;

@@ -1,4 +1,5 @@
-//! The section `calls`: typed calls, and Valkey with three primaries. `measure-calls` is the node, and the client of both.
+//! The section `calls`: typed calls, against Valkey with three primaries. The program
+//! `measure-calls` is ClusterKit's node, and also the client of both systems.
 
 use std::path::Path;
 use std::process::Command;
@@ -27,7 +28,7 @@ const IN_MEMORY: &[Case] = &[
 ];
 const ON_DISK: &[Case] = &[("writes on disk", "set", [0.9, 1.0, 1.0])];
 
-/// One of the two systems.
+/// The servers of one of the two compared systems.
 pub(super) struct Servers<'a> {
     pub(super) program: &'a Path,
     pub(super) name: &'static str,
@@ -35,11 +36,12 @@ pub(super) struct Servers<'a> {
     pub(super) pids: Vec<u32>,
 }
 
-/// The calls per second, the CPU time of all servers for each one in µs, and the 99th percentile in ms.
+/// The calls per second, the CPU time of all servers per call in µs, and the 99th percentile of the
+/// latency in ms.
 type Figures = [f64; 3];
 
 impl Servers<'_> {
-    /// Without a time, each key is written once.
+    /// Runs one load and returns its figures. If `lasts` is zero, each key is written once.
     pub(super) fn load(
         &self,
         access: &str,
@@ -138,7 +140,8 @@ async fn compare(
         }
     }
     if matches!(store, Store::Memory) {
-        // The keys are the same, and the logs have reached their limits.
+        // The memory should not grow any more: the keys are the same, and the logs have reached
+        // their limits.
         let before = systems[0].memory()?;
         systems[0].load("set", 1_024, turns.lasts * 10)?;
         let grown = systems[0].memory()? / before;

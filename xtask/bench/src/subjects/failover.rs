@@ -1,6 +1,7 @@
 //! The section `failover`: the time from `kill -9` until the surviving servers accept a write.
 //!
-//! Each kill has a new cluster. `kv` and etcd get the same probes, so no client's backoff is measured.
+//! Each kill has a new cluster. `kv` and etcd get the same probes, so no client's backoff is
+//! measured.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ enum Victim {
     Supervised,
 }
 
-/// Milliseconds since the kill.
+/// The milliseconds from the kill to the first write and to the first read.
 struct Recovery {
     write: f64,
     read: f64,
@@ -106,7 +107,8 @@ async fn kill_node(mut nodes: Nodes, victim: Victim) -> anyhow::Result<Recovery>
     Ok(Recovery { write, read })
 }
 
-/// Reads `key` from its primary, or else from an in-sync replica. Returns the role of the node that has served it.
+/// Reads `key` from its primary, or else from an in-sync replica. Returns the role of the node that
+/// has served it.
 async fn read(client: &Client, http: &HttpClient, key: &str) -> anyhow::Result<String> {
     let attempt = |target: Target| async move {
         let address = target.service("kv").unwrap_or_else(|| target.address());
@@ -132,7 +134,8 @@ pub(super) async fn of_etcd(mut etcd: Etcd) -> anyhow::Result<f64> {
     millis_until(first_success(&followers, write), watch).await
 }
 
-/// Lets the cluster become idle, and ends at any moment between two heartbeats.
+/// Lets the cluster become idle. The pause is random, so that it ends at any moment between two
+/// heartbeats.
 pub(super) async fn pause() {
     sleep(Duration::from_millis(fastrand::u64(300..400))).await;
 }

@@ -11,7 +11,7 @@ use crate::usage::cpu_seconds;
 const FORMATIONS_OF_KV: usize = 10;
 const FORMATIONS_OF_EACH_SIZE: usize = 3;
 
-/// What one formation has taken.
+/// The cost of one formation.
 struct Formation {
     seconds: f64,
     cpu_ms_per_node: f64,
@@ -45,7 +45,8 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
     ]
 }
 
-/// All three start at once. The first bootstraps the cluster, and is the only seed of the others.
+/// Starts three nodes at once. The first bootstraps the cluster, and is the only seed of the
+/// others.
 async fn two_join_the_first(programs: &Programs) -> Outcome<Formation> {
     let node_args = NodeArgs {
         partitions: Some(16_384),
@@ -61,7 +62,8 @@ async fn two_join_the_first(programs: &Programs) -> Outcome<Formation> {
 }
 
 async fn start_together(programs: &Programs, count: usize) -> Outcome<Formation> {
-    // The longest timeouts, because 50 processes share the cores of one machine.
+    // This profile has the longest timeouts, which are needed because 50 processes share the cores
+    // of one machine.
     let node_args = NodeArgs {
         profile: Profile::Wan,
         ..NodeArgs::default()

@@ -15,16 +15,17 @@ use crate::row::{Missing, Outcome, Row};
 use crate::usage::{Traffic, cores_during, resident_memory};
 
 const CPU_WINDOW: Duration = Duration::from_secs(10);
-/// Follows the window of the CPU, because reading the counters keeps the machine busy.
+/// Traffic is measured in a window of its own after the CPU, because reading the counters keeps the
+/// machine busy.
 const TRAFFIC_WINDOW: Duration = Duration::from_secs(5);
-/// The counter of a connection disappears with it, so they are read often.
+/// The counter of a connection disappears with the connection, so the counters are read often.
 const READ_TRAFFIC_EVERY: Duration = Duration::from_millis(100);
 /// A process is quiet when it uses less than this share of a core during [`QUIET_FOR`].
 const QUIET_SHARE: f64 = 0.05;
 const QUIET_FOR: Duration = Duration::from_secs(1);
 const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The mean of the processes.
+/// The mean usage of the processes.
 struct Usage {
     megabytes: f64,
     cpu_percent: f64,
@@ -83,7 +84,7 @@ pub(crate) async fn rows(programs: &Programs) -> Vec<Row> {
     ]
 }
 
-/// Hooks still run for a while after a cluster has settled.
+/// Waits until the processes are quiet. Hooks still run for a while after a cluster has settled.
 pub(super) async fn wait_until_quiet(pids: &[u32]) -> anyhow::Result<()> {
     let watch = Stopwatch::start();
     loop {

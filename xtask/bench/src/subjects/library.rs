@@ -1,4 +1,5 @@
-//! The sections `library` and `placement`: calls of the library, which the program `measure` times in its own process.
+//! The sections `library` and `placement`: calls of the library, which the program `measure` times
+//! in its own process.
 
 use std::time::Duration;
 

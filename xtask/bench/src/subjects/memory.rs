@@ -1,7 +1,8 @@
-//! `cargo xtask bench memory`: measures memory, the size of the WAL and the latency of small writes while a cluster with
-//! much data is filled, overwritten, restarted and extended.
+//! `cargo xtask bench memory`: measures memory, the size of the WAL and the latency of small writes
+//! while a cluster with much data is filled, overwritten, restarted and extended.
 //!
-//! Each of the three nodes has all data. The memory is `RssAnon`, sampled every 10 ms: the page cache does not count.
+//! Each of the three nodes has all data. The memory is `RssAnon`, sampled every 10 ms: the page
+//! cache does not count.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,7 +24,7 @@ use crate::figures::{millis, print_table};
 use crate::nodes::{Nodes, wait_healthy};
 use crate::usage::anonymous_memory;
 
-/// Timeout for a write of [`fill`], which may wait for the compaction of gigabytes.
+/// Timeout for a write of [`fill`], which may have to wait while gigabytes of data are compacted.
 const FILL_TIMEOUT: Duration = Duration::from_secs(600);
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const JOINING: &str = "node-4";
@@ -55,7 +56,7 @@ struct Phase {
     name: &'static str,
     took: Duration,
     memory: u64,
-    /// The WAL, with the second file of a compaction.
+    /// The size of the WAL, including the second file that exists during a compaction.
     wal: u64,
     wal_at_end: u64,
     /// The latencies of the small writes.
@@ -135,7 +136,7 @@ async fn measure(binary: &Path, args: &MemoryArgs) -> anyhow::Result<Vec<Phase>>
 }
 
 impl Bench<'_> {
-    /// Starts those of `nodes` that do not run, and waits until the cluster is healthy.
+    /// Starts each of `nodes` that is not running, and waits until the cluster is healthy.
     async fn start(&self, cluster: &mut Cluster, nodes: &[&'static str]) -> anyhow::Result<()> {
         for &id in nodes {
             if !cluster.member(id)?.is_up() {
@@ -147,7 +148,7 @@ impl Bench<'_> {
         wait_healthy(cluster, TIMEOUT).await
     }
 
-    /// Runs `work`, while it samples the nodes and sends small writes.
+    /// Runs `work`, and meanwhile samples the nodes and sends small writes.
     async fn phase(
         &self,
         name: &'static str,
@@ -204,7 +205,7 @@ impl Bench<'_> {
             let wal = size("replica.log") + size("replica.log.new");
             phase.wal_at_end = phase.wal_at_end.max(wal);
             phase.wal = phase.wal.max(wal);
-            // A process that was killed has none.
+            // A process that was killed counts as using no memory.
             phase.memory = phase.memory.max(anonymous_memory(*pid).unwrap_or(0));
         }
     }

@@ -1,4 +1,4 @@
-//! What is measured. A module has sections of the `report`, a subcommand, or both.
+//! The measurements. Each module provides sections of the `report`, a subcommand, or both.
 
 pub(super) mod agent;
 pub(super) mod balancing;

@@ -1,5 +1,5 @@
-//! The sections `objects` and `idle-objects`: a FastAPI handler on `clusterkit-agent --state` against the same on Valkey,
-//! and what objects cost while nothing happens.
+//! The sections `objects` and `idle-objects`: a FastAPI handler on `clusterkit-agent --state`
+//! against the same handler on Valkey, and what objects cost while they are idle.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ use crate::usage::{cores_during, resident_memory};
 const COMMAND: &str = r#"exec "$0" --listen $KV_PORT --upstream $UPSTREAM --key segment:1 --hooks /clusterkit --state"#;
 const TOKEN: (&str, &str) = ("CLUSTERKIT_AGENT_TOKEN", "the-token-of-the-benchmark");
 
-/// More than one Python process serves, so that no request id repeats.
+/// The number of requests that are prepared for each millisecond of a load. It is more than a
+/// single Python process can serve, so that no request id repeats.
 const IDS_PER_MS: usize = 20;
 
 const IDLE_OBJECTS: u32 = 1_000_000;

@@ -1,6 +1,8 @@
-//! The sections `records` and `many-records`: `OnDisk` with real amounts of small records, whose keys are random.
+//! The sections `records` and `many-records`: `OnDisk` with realistic amounts of small records,
+//! whose keys are random.
 //!
-//! `kv` gets all requests through one node, which forwards two of three. etcd gets them on its leader.
+//! `kv` gets all requests through one node, which forwards two out of three. etcd gets all requests
+//! on its leader.
 
 use std::ops::Range;
 use std::path::Path;
@@ -30,7 +32,7 @@ const LARGE: usize = 1_000;
 const SMALL: usize = 100;
 const RESTARTS: usize = 3;
 
-/// How long the reads last, and the paced writes before a join.
+/// How long the reads last, and how long the paced writes before a join last.
 const WINDOW: Duration = Duration::from_secs(10);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -40,7 +42,7 @@ struct Inserts {
     p99_ms: f64,
 }
 
-/// What one build does with [`RECORDS`] large records.
+/// The figures of one build with [`RECORDS`] large records.
 struct Lifecycle {
     inserts: Inserts,
     reads_per_second: f64,
@@ -52,8 +54,8 @@ struct Lifecycle {
 struct AroundJoin {
     before: f64,
     during: f64,
-    /// Over as long as the join took. Like the join, that has the further process on the same cores, and as many
-    /// flushes and compactions.
+    /// Measured after the join, for as long as the join took. Like the join, this period has the
+    /// additional process on the same cores, and as many flushes and compactions.
     after: f64,
 }
 
@@ -168,7 +170,7 @@ async fn lifecycle(program: Outcome<&Path>) -> Outcome<(Lifecycle, Nodes)> {
     }
     let watch = Stopwatch::start();
     nodes = join(nodes).await?;
-    // The fourth node takes a replica of three in four partitions.
+    // The fourth node gets replicas of three quarters of the partitions.
     let megabytes = 0.75 * RECORDS as f64 * (KEY_BYTES + LARGE) as f64 / 1e6;
     let join_mb_per_second = megabytes / watch.elapsed().as_secs_f64();
     Ok((

@@ -1,4 +1,5 @@
-//! The sections `resp` and `resp-latency`: the example `resp` and Valkey get the same bytes from the same generator.
+//! The sections `resp` and `resp-latency`: the example `resp` and Valkey get the same bytes from
+//! the same generator.
 
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ use crate::programs::{Program, Programs};
 use crate::row::{Outcome, Row};
 use crate::turns::{Turns, generated, on_nodes, rate};
 
-/// A multiple of the length of a pipeline.
+/// The number of keys, which is a multiple of the length of a pipeline.
 const KEYS: usize = 1_024;
 
 /// Enough data for a compaction to take a while.
 const LATENCY_KEYS: usize = 100_000;
 
-/// The systems take turns, and each runs for a minute in all.
+/// The number of turns. The systems take turns, and each runs for a minute in total.
 const LATENCY_TURNS: usize = 12;
 const LATENCY_TURN: Duration = Duration::from_secs(5);
 
@@ -177,7 +178,7 @@ async fn measure_p99(systems: &Systems) -> anyhow::Result<[f64; 2]> {
     let valkey = systems.valkey.address();
     block_in_place(|| loads.iter().try_for_each(Load::fill))?;
     let rate = block_in_place(|| loads[1].run(LATENCY_TURN))?.per_second / 2.0;
-    // The rule by which ClusterKit compacts its WAL.
+    // Valkey is given the same rule by which ClusterKit compacts its WAL.
     valkey_command(
         &valkey,
         "CONFIG SET auto-aof-rewrite-percentage 100 auto-aof-rewrite-min-size 8mb",

@@ -1,4 +1,5 @@
-//! The section `services`: what request ids, subscribers of the change feed and pending timers cost `kv`.
+//! The section `services`: what request ids, subscribers of the change feed and pending timers cost
+//! `kv`.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -64,12 +65,14 @@ pub(crate) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     rows
 }
 
-/// Returns `count` writes at the first node. The keys begin with the number of a subscriber.
+/// Returns a load of `count` writes that are sent to the first node. Each key begins with the
+/// number of a subscriber.
 async fn load(nodes: &Nodes, protocol: Protocol, count: usize, query: &str) -> Outcome<Load> {
     let first = nodes.cluster.member(FIRST)?;
     let records = Records::connect(&[first.address()]).await?;
     let keys = (0..).map(|number| format!("{:02}-{number}", number % SUBSCRIBERS));
-    // All nodes get timers, and throughput is measured at the owner.
+    // Timers use all keys, so that every node gets some. Throughput is measured only with keys that
+    // the first node owns.
     let keys =
         keys.filter(|key| count == TIMERS || records.locate(key).1.as_deref() == Some(FIRST));
     let request = |key| http(&format!("POST /kv/set?key={key}{query}"), VALUE);
@@ -156,7 +159,8 @@ fn read(streams: &mut [TcpStream], is_over: &AtomicBool) -> anyhow::Result<usize
     Ok(bytes)
 }
 
-/// Gives the first cluster its timers. Returns the CPU of a node of each, during the same seconds.
+/// Sets the timers in the first cluster. Returns the CPU use per node of each cluster, measured
+/// during the same seconds.
 async fn idle_cpu(with: &Outcome<Nodes>, without: &Outcome<Nodes>) -> Outcome<(f64, f64)> {
     let with = with.as_ref()?;
     let without = without.as_ref()?;

@@ -1,6 +1,8 @@
-//! `cargo xtask bench slow-nodes`: what a slow, killed or far node costs the writes of `kv` and of etcd.
+//! `cargo xtask bench slow-nodes`: what a slow, killed or far node costs the writes of `kv` and of
+//! etcd.
 //!
-//! The scripts in `xtask/slow_nodes` measure, because a TUN device needs a system call that safe Rust lacks.
+//! The measurement is done by the scripts in `xtask/slow_nodes`, because a TUN device needs a
+//! system call that safe Rust lacks.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! The section `sqlite`: the service of `clusterkit new --sqlite`, and hiqlite. `measure-calls` is the client of ours.
+//! The section `sqlite`: the service of `clusterkit new --sqlite`, against hiqlite. `measure-calls`
+//! is the client of our service.
 
 use std::time::Duration;
 
@@ -13,10 +14,10 @@ use crate::turns::Turns;
 
 const MANY: usize = 64;
 
-/// The first rows, which fill the logs and the caches of the nodes.
+/// The number of rows that are inserted first, to fill the logs and the caches of the nodes.
 const FIRST_ROWS: f64 = 100_000.0;
 
-/// The shortest load that fills the tables.
+/// The minimum duration of a load that fills the tables.
 const FILL_TURN: Duration = Duration::from_secs(3);
 
 pub(crate) async fn rows(programs: &Programs, turns: &Turns) -> Vec<Row> {
@@ -25,7 +26,8 @@ pub(crate) async fn rows(programs: &Programs, turns: &Turns) -> Vec<Row> {
 }
 
 async fn measure(programs: &Programs, turns: &Turns) -> Outcome<Vec<Row>> {
-    // The peer runs first and alone. A pause between our warm-up and our loads would let the machine empty its page cache.
+    // hiqlite runs first and alone. A pause between our warm-up and our loads would let the machine
+    // empty its page cache.
     let lasts = turns.lasts * turns.rounds.into();
     let peer =
         async { Outcome::Ok(hiqlite_rates(programs.path(Program::MeasureHiqlite)?, lasts).await?) }
@@ -42,7 +44,8 @@ async fn measure(programs: &Programs, turns: &Turns) -> Outcome<Vec<Row>> {
         anyhow::Ok(median(&rounds.collect::<anyhow::Result<Vec<_>>>()?))
     };
     let fill = |mut rows: f64| {
-        // Each load is a new client, which the nodes remember. With few of them, the memory depends on the rows alone.
+        // Each load is a new client, which the nodes remember. With only a few loads, the memory
+        // depends on the rows alone.
         let mut turn = FILL_TURN;
         while rows > 0.0 {
             let rate = ours.load("insert", 1_024, turn)?[0];

@@ -1,4 +1,5 @@
-//! `cargo xtask bench steady`: checks that no node is marked down or called slow while all nodes run.
+//! `cargo xtask bench steady`: checks that no node is marked down or called slow while all nodes
+//! run.
 //!
 //! A cluster accepts writes on a machine whose cores are all kept busy by computing threads. The
 //! bench reads removals and elections from the logs of the nodes. It fails if any node is marked

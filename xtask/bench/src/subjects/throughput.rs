@@ -19,7 +19,8 @@ const KEYS: usize = 1_000;
 pub(super) const KV_CLIENTS: u16 = 64;
 const GO_CLIENTS: u16 = 16;
 
-/// The name, connections, keys and target of each row of `commits`. The many keys come last, because they stay.
+/// The name, connections, number of keys and target of each row of `commits`. The row with many
+/// keys comes last, because its keys stay in the cluster.
 const COMMITS: [(&str, u16, usize, f64); 4] = [
     ("1 connection", 1, 1, 1.2),
     ("16 connections", 16, 1, 2.5),
@@ -76,13 +77,13 @@ pub(super) enum Access {
 /// The keys of a load on one node of `kv`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Keys {
-    /// Those of which it is the primary.
+    /// The keys for which the node is the primary.
     Owned,
-    /// Any, so that it forwards two of three requests.
+    /// Any keys, so that the node forwards two out of three requests.
     Any,
 }
 
-/// Both systems respond when all three replicas have the write: in memory, or synced.
+/// Both systems respond when all three replicas have the write, either in memory or synced to disk.
 pub(crate) async fn kv(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
     let kv = programs.path(Program::Kv);
     let nodes = Nodes::three(kv.clone(), with_store(Store::Memory)).await;
@@ -174,7 +175,8 @@ fn on_valkey(valkey: &Outcome<Valkey>, access: Access) -> Outcome<Workload<'_>> 
     ))
 }
 
-/// Returns a load in Valkey's protocol, with one packet for each of the equally long `pipelines`. Writes end with `WAIT`.
+/// Returns a load in Valkey's protocol, with one packet for each of the `pipelines`, which all have
+/// the same length. A pipeline of writes ends with `WAIT`.
 pub(super) fn resp_load(
     address: String,
     pids: Vec<u32>,

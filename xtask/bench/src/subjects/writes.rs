@@ -1,8 +1,10 @@
-//! `cargo xtask bench writes`: counts the writes that a cluster of three nodes acknowledges in a second.
+//! `cargo xtask bench writes`: counts the writes that a cluster of three nodes acknowledges in a
+//! second.
 //!
-//! With `--against`, a second binary runs in turn with the measured one; with `--secured`, the same binary in a secured
-//! cluster. Only the ratios say something about the binaries: the rest depends on the machine. The rows "no write" show
-//! the cost of a request that does nothing: no write can be faster.
+//! With `--against`, a second binary runs in turn with the measured one. With `--secured`, the same
+//! binary also runs in a secured cluster. Only the ratios say something about the binaries: the
+//! rest depends on the machine. The rows "no write" show the cost of a request that does nothing:
+//! no write can be faster.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -41,7 +43,8 @@ pub(crate) struct WritesArgs {
     /// Numbers of concurrent writers.
     #[arg(long, value_delimiter = ',', default_values_t = [16, 64, 256])]
     writers: Vec<u16>,
-    /// Seconds that each measurement takes. On a noisy machine, many rounds of 0.1 give the best ratios.
+    /// Seconds that each measurement takes. On a noisy machine, many rounds of 0.1 give the best
+    /// ratios.
     #[arg(long, default_value = "2", value_parser = seconds)]
     seconds: Duration,
     /// Number of rounds. The result is the median.
@@ -50,7 +53,8 @@ pub(crate) struct WritesArgs {
     /// Measure this binary, too: for example `kv` of an earlier commit.
     #[arg(long, value_name = "PATH")]
     against: Option<PathBuf>,
-    /// Measure a secured cluster, too. All writers then use `clusterkit-client`, which lowers the throughput.
+    /// Measure a secured cluster, too. All writers then use `clusterkit-client`, which lowers the
+    /// throughput.
     #[arg(long)]
     secured: bool,
     #[command(flatten)]
@@ -135,7 +139,8 @@ fn loads(args: &WritesArgs) -> Vec<Load> {
     loads
 }
 
-/// `rates` has the rounds of each program. The ratios are those of the first program to the others.
+/// Returns the row for `load`. `rates` has each program's rate in every round. The ratios compare
+/// the first program with each of the others.
 fn row(load: Load, rates: &[Vec<f64>]) -> Value {
     let what = match load.what {
         What::Records => "",

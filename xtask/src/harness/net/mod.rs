@@ -3,8 +3,8 @@
 //!
 //! There are two kinds with the same operations: a network namespace per node, if this machine
 //! allows them, or a proxy in this process in front of every node. Cuts affect only messages
-//! between nodes, and between a node and etcd. This process reaches every node all the time, like an
-//! external client.
+//! between nodes, and between a node and etcd. This process reaches every node all the time, like
+//! an external client.
 
 mod diag;
 mod endpoint;
@@ -20,7 +20,7 @@ pub(super) use endpoint::Endpoint;
 use namespaces::Namespaces;
 use proxy::Proxies;
 
-/// The name of etcd on the network, and the last byte of its address. Those of the nodes are below it.
+/// The name of etcd on the network, and the last byte of its address. The nodes get lower numbers.
 const ETCD: &str = "etcd";
 const ETCD_NUMBER: u8 = 253;
 

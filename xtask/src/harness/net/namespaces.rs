@@ -1,12 +1,13 @@
-//! A network namespace per node, all on one bridge. A cut sends packets to a MAC address that no node has.
+//! A network namespace per node, all on one bridge. A cut sends packets to a MAC address that no
+//! node has.
 //!
-//! The bridge has its own namespace. In the namespace of the machine, the firewall would drop
-//! messages between nodes if Docker has configured it.
+//! The bridge has its own namespace. In the machine's namespace, the firewall would drop messages
+//! between nodes if Docker has configured that firewall.
 //!
 //! This needs no packet filter and no queueing discipline. A fixed neighbour entry in the sender's
 //! namespace redirects the messages for one receiver, in one direction and without an error, like a
-//! broken link. The names contain the process id of the harness. The next harness removes what a
-//! killed one has left behind.
+//! broken link. The names of the namespaces and links contain the process id of the harness, so
+//! that the next harness can remove what a killed harness has left behind.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ const SUBNET: &str = "198.18";
 const NOWHERE: &str = "02:00:00:00:00:fe";
 const INTERFACE: &str = "eth0";
 const BRIDGE: &str = "bridge";
-/// Directory with the files that `ip netns exec` shows instead of those in `/etc`.
+/// Directory with the files that `ip netns exec` shows in place of the files in `/etc`.
 const FILES: &str = "/etc/netns";
 
 /// Number of the next network of this process.
@@ -40,7 +41,8 @@ pub(super) struct Namespaces {
     third: u8,
     /// Each namespace with its link to the bridge.
     made: Vec<(String, String)>,
-    /// Forward from the bridge to servers on the loopback interface of this machine.
+    /// The proxies that forward from the bridge to servers on the loopback interface of this
+    /// machine.
     proxies: Proxies,
 }
 
@@ -86,7 +88,8 @@ impl Namespaces {
         format!("{SUBNET}.{}.{last}", self.third)
     }
 
-    /// Makes loopback `ports` of this machine reachable at an address of their own, which a cut can single out.
+    /// Makes loopback `ports` of this machine reachable at an address of their own, so that a cut
+    /// can affect only them.
     pub(super) fn add_server(
         &mut self,
         id: &str,
@@ -128,8 +131,8 @@ impl Namespaces {
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
-        // The kernel would remove a link only with the last socket of its namespace, a minute
-        // later.
+        // The links are deleted explicitly. The kernel would remove a link only when the last
+        // socket of its namespace closes, a minute later.
         for (namespace, link) in &self.made {
             let _ = ip(&["-n", &self.switch(), "link", "del", link]);
             let _ = ip(&["netns", "del", namespace]);
@@ -158,7 +161,8 @@ pub(super) fn cut(source: &Endpoint, target: &Endpoint) -> anyhow::Result<()> {
     ])
 }
 
-/// Lets `name` resolve to the addresses of all `endpoints`, in processes that start there from now on.
+/// Lets `name` resolve to the addresses of all `endpoints`, in processes that start there from now
+/// on.
 pub(super) fn name_all(name: &str, endpoints: &[&Endpoint]) -> anyhow::Result<()> {
     let mut hosts = String::from("127.0.0.1 localhost\n");
     for endpoint in endpoints {
@@ -241,7 +245,7 @@ fn remove_orphans() {
     }
 }
 
-/// Returns true if a harness whose process has ended created `name`.
+/// Returns true if `name` was created by a harness whose process has ended.
 fn is_orphaned(name: &str) -> bool {
     let owner = name
         .strip_prefix(PREFIX)

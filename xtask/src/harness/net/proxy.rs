@@ -1,9 +1,9 @@
 //! A TCP proxy in this process in front of every node, for machines without namespaces.
 //!
 //! The proxy finds the connecting node by its open sockets in `/proc`, so nodes need not know about
-//! the proxy. While a direction is cut, its bytes wait, like those of TCP during packet loss, and
-//! continue afterwards. While any direction is cut, new connections wait, too. One difference to a
-//! real cut remains: the proxy itself always accepts the connection.
+//! the proxy. While a direction is cut, its bytes are held back, as TCP does during packet loss,
+//! and are delivered afterwards. While any direction is cut, new connections wait, too. One
+//! difference from a real cut remains: the proxy itself always accepts the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

@@ -54,7 +54,8 @@ impl Test {
         self.raises(&prometheus, &[]).await
     }
 
-    /// Checks that Prometheus understands every query of the Grafana dashboard, and has data for it.
+    /// Checks that Prometheus understands every query of the Grafana dashboard, and has data for
+    /// it.
     async fn check_grafana_queries(&mut self, prometheus: &Prometheus) -> anyhow::Result<()> {
         let board = std::fs::read_to_string(workspace::root()?.join(GRAFANA_DASHBOARD))?;
         let board: Value = serde_json::from_str(&board)?;
@@ -84,7 +85,7 @@ impl Test {
         waited.await.map(drop)
     }
 
-    /// Waits until exactly the alerts `wanted` fire. Until then, no alert may fire that did not fire before.
+    /// Waits until exactly the alerts `wanted` fire. Until then, no other alert may begin to fire.
     async fn raises(&mut self, prometheus: &Prometheus, wanted: &[&str]) -> anyhow::Result<()> {
         self.note(&format!("waiting for the alerts {wanted:?}"));
         let wanted: BTreeSet<String> = wanted.iter().map(|&name| name.to_owned()).collect();

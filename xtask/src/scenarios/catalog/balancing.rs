@@ -10,7 +10,7 @@ use xtask::skew::{self, Skew};
 use super::{RECOVERY_TIMEOUT, Test};
 
 impl Test {
-    /// Forms the cluster, and starts the load. Returns it with the hot node.
+    /// Forms the cluster, and starts the load. Returns the load and the id of the hot node.
     async fn form_skewed(&mut self) -> anyhow::Result<(Skew, String)> {
         self.cluster.set_for_all(&skew::OPTIONS)?;
         self.form_healthy(&self.ids.clone()).await?;

@@ -1,4 +1,5 @@
-//! Bootstrap scenarios: the nodes must form one cluster, whatever seeds they have and in whatever order they start.
+//! Bootstrap scenarios: the nodes must form one cluster, whatever seeds they have and in whatever
+//! order they start.
 
 use super::Test;
 

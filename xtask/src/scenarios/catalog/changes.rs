@@ -126,8 +126,8 @@ impl Test {
         Ok(())
     }
 
-    /// Waits until a change is visible and carried out, and checks that the cluster copied only the minimum number of
-    /// replicas.
+    /// Waits until a change is visible and carried out, and checks that the cluster copied only the
+    /// minimum number of replicas.
     pub(super) async fn rebalanced<F>(&mut self, what: &str, known: F) -> anyhow::Result<()>
     where
         F: AsyncFnMut(&Cluster) -> anyhow::Result<()>,

@@ -1,5 +1,5 @@
-//! The scenario with the files of `deploy/`: containers are updated, killed, cut off, added and removed while a client
-//! writes.
+//! The scenario with the files of `deploy/`: containers are updated, killed, cut off, added and
+//! removed while a client writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,7 +105,7 @@ impl Test {
         audit::readable(&records, &acknowledged).await
     }
 
-    /// Lets two nodes start again at the addresses of each other.
+    /// Restarts two nodes so that they swap their addresses.
     async fn at_other_addresses(&mut self, started: &Containers) -> anyhow::Result<()> {
         self.note("node-2 and node-3 change their addresses");
         let mut nodes = Vec::new();
@@ -116,7 +116,7 @@ impl Test {
             let code = started.docker(node, &["inspect", "--format", "{{.State.ExitCode}}"])?;
             ensure!(code.trim() == "0", "{node} exited with {code}");
         }
-        // Docker gives the lowest free address to the first one that starts.
+        // Docker gives the lowest free address to the first container that starts.
         nodes.sort_unstable();
         for (_, node) in nodes.iter().rev() {
             started.docker(node, &["start"])?;

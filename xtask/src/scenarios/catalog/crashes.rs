@@ -33,7 +33,8 @@ impl Test {
         self.kill_and_restart(&leader).await
     }
 
-    /// A node that returns in time needs no transfers, because it keeps its replicas.
+    /// Kills `victim`, waits for the failover, and restarts it. A node that returns in time needs
+    /// no transfers, because it keeps its replicas.
     pub(super) async fn kill_and_restart(&mut self, victim: &str) -> anyhow::Result<()> {
         self.cluster.kill(victim)?;
         self.failed_over(victim).await?;
@@ -49,7 +50,7 @@ impl Test {
             self.cluster.set_option(id, "RUST_LOG", filter)?;
         }
         self.form_with_both_workloads().await?;
-        // Later, a kill during a handshake can cause a fallback.
+        // This is checked before the kills, because a kill during a handshake can cause a fallback.
         for member in self.cluster.members() {
             let fell_back = member.read_log()?.contains("does not serve gRPC");
             ensure!(!fell_back, "{} fell back to HTTP/1.1", member.id);
@@ -153,7 +154,8 @@ impl Test {
         self.cluster.restart(&second)
     }
 
-    /// Three of five nodes are lost with their disks. The survivors recover, and name the partitions that lose writes.
+    /// Three of five nodes are lost with their disks. The survivors recover, and name the
+    /// partitions that lose writes.
     pub(super) async fn lose_majority(&mut self) -> anyhow::Result<()> {
         self.form().await?;
         let acknowledged = self.writer.finish().await?;
@@ -212,7 +214,8 @@ impl Test {
         let last = last.clone();
         let first = first.to_vec();
         self.form_of(&first).await?;
-        // A few at a time, so that most moves are still to come at the kill.
+        // Only a few moves run at a time, so that most of them have not begun when the node is
+        // killed.
         self.cluster.set_moves_in_flight(8).await?;
         let mark = self.cluster.mark().await?;
         let seeds = self.cluster.seeds();

@@ -1,6 +1,7 @@
 //! Scenarios in which nodes are cut off, paused or killed while clients write to registers.
 //!
-//! Clients reach every node all the time. So these scenarios check that a deposed primary never accepts a write.
+//! Clients reach every node all the time. So these scenarios check that a deposed primary never
+//! accepts a write.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +30,8 @@ const CUTS: [Duration; 3] = [
 ];
 /// Time for which all links are cut.
 const EVERY_LINK_CUT: Duration = Duration::from_secs(3);
-/// Timeout after the leases of the old leader have expired. By then there must be a leader that gets heartbeats from
-/// all nodes, and every primary must have a lease again.
+/// Timeout that starts when the leases of the old leader have expired. When it ends, there must be
+/// a leader that gets heartbeats from all nodes, and every primary must have a lease again.
 const LEASE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a primary to continue without an unreachable replica.
 const ISR_SHRINK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,8 +57,8 @@ impl Test {
         self.replaced_and_healed(&leader).await
     }
 
-    /// All nodes except the leader reach the follower, so it is not marked down. A node that reaches it becomes the
-    /// leader.
+    /// All nodes except the leader reach the follower, so it is not marked down. A node that
+    /// reaches the follower becomes the leader.
     pub(super) async fn cut_leader_from_one(&mut self) -> anyhow::Result<()> {
         self.form_registers().await?;
         let mark = self.cluster.mark().await?;
@@ -114,7 +115,8 @@ impl Test {
         self.cluster.all_ready().await
     }
 
-    /// The leader reaches all nodes. So only the primaries can detect that one of their replicas is unreachable.
+    /// The leader reaches all nodes. So only the primaries can detect that one of their replicas is
+    /// unreachable.
     pub(super) async fn cut_primary_from_copy(&mut self) -> anyhow::Result<()> {
         self.form_registers().await?;
         let mark = self.cluster.mark().await?;
@@ -167,7 +169,8 @@ impl Test {
         self.heal_after(EVERY_LINK_CUT).await?;
         match self.node_args.control_plane {
             ControlPlane::Raft => self.cluster.no_node_left_since(&mark, None).await,
-            // etcd still confirms a leader, which cannot tell these cuts from the crash of all other nodes.
+            // etcd still confirms a leader, which cannot tell these cuts from the crash of all
+            // other nodes.
             ControlPlane::Etcd => Ok(()),
         }
     }

@@ -1,4 +1,5 @@
-//! The scenario in which a browser looks at the dashboard while nodes are drained, killed and restarted.
+//! The scenario in which a browser looks at the dashboard while nodes are drained, killed and
+//! restarted.
 
 use std::time::Duration;
 
@@ -8,17 +9,19 @@ use xtask::workspace;
 
 use super::{RECOVERY_TIMEOUT, Test};
 
-/// Where the pictures are, below the root of the workspace.
+/// The directory of the screenshots, relative to the root of the workspace.
 const PICTURES: &str = "target/dashboard";
-/// Where the pictures are that the guide shows.
+/// The directory of the screenshots that the guide shows.
 const GUIDE: &str = "docs/img";
-/// The most elements of the page that shows a large cluster.
+/// The maximum number of elements in the page when it shows a large cluster.
 const ELEMENTS_MAX: u64 = 1_500;
-/// The most bars that this page draws for one change: a few for each row and each two pixels.
+/// The maximum number of bars that the page may draw for one change of a large cluster: a few for
+/// each row and every two pixels.
 const BARS_MAX: u64 = 200_000;
 const SHOWN: [&str; 3] = ["balancing", "preview", "down"];
-/// Gives the page's next preview of a rebalance the moves that the paused balancer holds back. Without the pause, the
-/// cluster may carry them out before the page has requested the preview.
+/// A script that makes the page's next preview of a rebalance show the moves that the paused
+/// balancer holds back. Without the pause, the cluster may carry out these moves before the page
+/// has requested the preview.
 const PREVIEW_PAUSED_BALANCE: &str = "const real = window.fetch;
     window.fetch = async (path, options) => {
         if (!path.endsWith('/v1/rebalance?dry_run=true')) return real(path, options);
@@ -28,7 +31,7 @@ const PREVIEW_PAUSED_BALANCE: &str = "const real = window.fetch;
         return Response.json({ ...await held.json(), id });
     }";
 
-/// Renews the pictures of the guide with those of the last run.
+/// Replaces the screenshots in the guide with the screenshots of the last run.
 pub(in crate::scenarios) fn renew_pictures() -> anyhow::Result<()> {
     let root = workspace::root()?;
     for name in SHOWN {
@@ -62,7 +65,7 @@ impl Test {
         looked
     }
 
-    /// Shows 100 nodes and 16,384 partitions to the page: it must stay small and quick.
+    /// Lets the page display 100 nodes and 16,384 partitions. The page must stay small and quick.
     async fn look_at_a_large_cluster(&mut self, browser: &Browser) -> anyhow::Result<()> {
         browser.reopen_after(include_str!("large.js")).await?;
         let partitions = "16,384 partitions from left to right";
@@ -96,8 +99,9 @@ impl Test {
         Ok(())
     }
 
-    /// Checks how much the page consists of, and how much it has drawn since the last check. Prints how long it did not
-    /// answer: that depends on the machine.
+    /// Checks how many elements the page has, and how many bars it has drawn since the last check.
+    /// The time for which the page was unresponsive is only printed, because it depends on the
+    /// machine.
     async fn check_load(&mut self, browser: &Browser, what: &'static str) -> anyhow::Result<()> {
         let script = "const seen = [document.querySelectorAll('*').length, drawn, longestTask]; \
                       drawn = longestTask = 0; return seen";
@@ -205,9 +209,10 @@ impl Test {
         self.shows(browser, "#headline", healthy, "wall").await
     }
 
-    /// Finds the node `id`, closes its details, and opens those of a partition.
+    /// Uses the keyboard to find the node `id`, close its details, and open the details of a
+    /// partition.
     async fn follows_the_keyboard(&mut self, browser: &Browser, id: &str) -> anyhow::Result<()> {
-        // The codes of WebDriver.
+        // These are WebDriver's key codes.
         let enter = '\u{e007}';
         let escape = '\u{e00c}';
         let right = '\u{e014}';
@@ -223,7 +228,8 @@ impl Test {
             .await
     }
 
-    /// Opens the page for screens that only show the cluster.
+    /// Checks that the page for wall screens, which only show the cluster, has no buttons that
+    /// change anything.
     async fn changes_nothing_on_a_wall(&mut self, browser: &Browser) -> anyhow::Result<()> {
         let buttons = "const all = [...document.querySelectorAll('#rebalance, .switch button')];
             return `${all.filter(it => it.offsetParent).length} of ${all.length}`";
@@ -237,7 +243,8 @@ impl Test {
         Ok(())
     }
 
-    /// Prepares to balance the primaries, and lets the cluster do it by itself before the button is pressed.
+    /// Opens the preview for balancing the primaries, and lets the cluster balance them by itself
+    /// before the button is pressed.
     async fn refuses_a_stale_preview(&mut self, browser: &Browser, id: &str) -> anyhow::Result<()> {
         let heading = "dialog h2";
         self.healed("the cluster to be balanced").await?;
@@ -255,7 +262,7 @@ impl Test {
             .await?;
         self.cluster.hand_over(id, false).await?;
         for node in self.cluster.up() {
-            // A consistent read: the node has applied the end of the handover.
+            // After this consistent read, the node has applied the end of the handover.
             self.cluster.data_through(&node, "barrier").await?;
         }
         browser.run(PREVIEW_PAUSED_BALANCE, &[]).await?;
@@ -284,7 +291,7 @@ impl Test {
         self.note(&format!("waiting until the dashboard shows `{text}`"));
         let look = async |_: &Cluster| {
             let shown = browser.text(selector).await?;
-            // Numbers must be equal: `10` contains `0`.
+            // A number must match exactly, because `10` contains `0`.
             let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
             let is_shown = shown == text || !is_number && shown.contains(text);
             ensure!(is_shown, "{selector} shows `{shown}`, not `{text}`");

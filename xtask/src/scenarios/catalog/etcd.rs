@@ -1,7 +1,8 @@
 //! Scenarios in which etcd fails, or a node cannot use it.
 //!
-//! Each runs under both workloads, and so checks that no tokens overlap and that no acknowledged write is lost. While
-//! the fault lasts, the status of each affected node must name etcd and the cause.
+//! Each scenario runs under both workloads, and so checks that no ownership tokens overlap and that
+//! no acknowledged write is lost. While the fault lasts, the status of each affected node must name
+//! etcd and the cause.
 
 use std::slice;
 
@@ -12,7 +13,7 @@ use xtask::harness::{Cluster, ControlPlane, Etcd};
 
 use super::{FAILOVER_TIMEOUT, Test};
 
-/// What a status says about each cause.
+/// The words with which a status names each cause.
 const NO_RESPONSE: &str = "no response";
 const UNREACHABLE: &str = "unreachable";
 const FULL: &str = "full";
@@ -36,7 +37,7 @@ impl Test {
         self.cluster
             .wait_until("another leader", FAILOVER_TIMEOUT, is_replaced)
             .await?;
-        // It cannot apply this change, and must not hold up the cluster.
+        // The node that is cut off cannot apply this change, and must not hold up the cluster.
         self.cluster.set_weight(&other, 2).await?;
         self.replaced_and_lasted(&leader).await?;
         self.cluster.network()?.heal()?;
@@ -57,7 +58,7 @@ impl Test {
         let mark = self.cluster.mark().await?;
         self.note("kill -9 of etcd's leader");
         self.cluster.etcd_mut()?.kill_leader()?;
-        // The leases of before the kill end meanwhile.
+        // The leases that were granted before the kill expire during this time.
         tokio::time::sleep(self.node_args.profile.removal()).await;
         self.outage_ended().await?;
         self.committed().await?;
@@ -104,7 +105,7 @@ impl Test {
     pub(super) async fn etcd_restored(&mut self) -> anyhow::Result<()> {
         self.form_with_both_workloads().await?;
         let backup = self.cluster.etcd()?.back_up()?;
-        // The backup lacks these epochs, and this value.
+        // The backup lacks the epochs and the value that the next steps create.
         let victim = self.any()?;
         self.kill_and_restart(&victim).await?;
         self.healed(&format!("{victim} to rejoin")).await?;
@@ -181,7 +182,8 @@ impl Test {
         self.settle_on_etcd().await
     }
 
-    /// Starts `id`, which must exit with an error that has all `words`. Returns the tail of its log.
+    /// Starts `id`, which must exit with an error that has all `words`. Returns the tail of its
+    /// log.
     async fn refused_for(&mut self, id: &str, words: &[&str]) -> anyhow::Result<String> {
         self.cluster.restart(id)?;
         let log = self.cluster.refused(id, FAILOVER_TIMEOUT).await?;
@@ -230,7 +232,8 @@ impl Test {
         Ok(())
     }
 
-    /// Waits until every node reports `cause`, and checks that no write is accepted once the leases have expired.
+    /// Waits until every node reports `cause`, and checks that no write is accepted once the leases
+    /// have expired.
     async fn stopped_by(&mut self, cause: &str) -> anyhow::Result<()> {
         self.outage_reported(&self.cluster.up(), cause).await?;
         let removal = self.node_args.profile.removal();

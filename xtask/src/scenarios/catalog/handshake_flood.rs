@@ -18,7 +18,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 /// Number of clients. Together they begin 2,000 handshakes per second, if the machine can.
 const CLIENTS: u8 = 100;
-/// How often each of them begins one.
+/// The interval at which each client begins a handshake.
 const EVERY: Duration = Duration::from_millis(50);
 /// How long a client waits for a response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,7 +59,8 @@ impl HandshakeFlood {
         })
     }
 
-    /// Stops the flood. Returns how many handshakes the node has responded to, and in which time.
+    /// Stops the flood. Returns how many handshakes the node has responded to, and how long the
+    /// flood has lasted.
     pub(super) fn stop(self) -> anyhow::Result<(u32, Duration)> {
         let greeted = self.greeted.load(Ordering::Relaxed);
         ensure!(greeted > 0, "the node responded to no handshake");

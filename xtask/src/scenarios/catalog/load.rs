@@ -38,7 +38,8 @@ impl Test {
         self.write().await
     }
 
-    /// Waits until the hooks of every node were called for each partition of which it has a replica.
+    /// Waits until the hooks of every node were called for each partition of which it has a
+    /// replica.
     pub(super) async fn every_hook_called(&mut self) -> anyhow::Result<()> {
         let view = self.cluster.newest_view().await?;
         let ids = self.ids.clone();

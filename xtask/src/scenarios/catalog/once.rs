@@ -1,4 +1,5 @@
-//! The scenario for request ids and the change feed: a counter and its events stay exact while nodes fail and move.
+//! The scenario for request ids and the change feed: a counter and its events stay exact while
+//! nodes fail and move.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +22,8 @@ struct Load {
     client: Client,
     http: HttpClient,
     is_over: AtomicBool,
-    /// For each counter, the last value that its writer has got, and the last one in the feed.
+    /// For each counter, the last value that its writer has received. `seen` has the last value in
+    /// the feed.
     written: [AtomicU64; COUNTERS],
     seen: [AtomicU64; COUNTERS],
 }
@@ -43,7 +45,8 @@ impl Load {
         Ok(())
     }
 
-    /// Follows the feed, through the next node whenever its stream ends. It must have every value once.
+    /// Follows the feed, and continues on the next node whenever a stream ends. The feed must have
+    /// every value exactly once.
     async fn watch(self: Arc<Self>, mut last_id: String) -> anyhow::Result<()> {
         for turn in 0.. {
             let topology = self.client.topology();
@@ -74,7 +77,7 @@ impl Load {
         Ok(())
     }
 
-    /// Returns the id of an event before all increments.
+    /// Returns the id of an event that precedes all increments.
     async fn first_id(&self, address: &str) -> anyhow::Result<String> {
         let request = HttpRequest::get("/kv/watch?prefix=start");
         let mut events = self.http.events(address, request, RECOVERY_TIMEOUT).await?;

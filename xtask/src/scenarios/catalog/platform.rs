@@ -1,4 +1,5 @@
-//! The scenarios in which processes are treated as Kubernetes treats the pods of the manifests in `deploy/`.
+//! The scenarios in which processes are treated as Kubernetes treats the pods of the manifests in
+//! `deploy/`.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -23,7 +24,8 @@ impl Manifest {
         Some(self.0.split_once(start)?.1.split_once(end)?.0)
     }
 
-    /// Returns the options of ClusterKit, except those for addresses, which differ here.
+    /// Returns the variables that configure ClusterKit, except the addresses, which differ in this
+    /// scenario.
     fn variables(self) -> Vec<(&'static str, &'static str)> {
         let variables = self.0.lines().filter_map(|line| {
             let variable = line.trim().strip_prefix("- { name: ")?;
@@ -122,7 +124,8 @@ impl Test {
         Ok(id.to_owned())
     }
 
-    /// Runs `preStop` in all `ids` at once, and sends SIGTERM to each when its `preStop` has returned.
+    /// Runs `preStop` in all `ids` at once, and sends SIGTERM to each when its `preStop` has
+    /// returned.
     async fn delete_pods(
         &mut self,
         ids: &[String],
@@ -170,7 +173,8 @@ impl Test {
         Ok(())
     }
 
-    /// Checks that the running nodes are the only members, that they are healthy, and that no write has failed.
+    /// Checks that the running nodes are the only members, that they are healthy, and that no write
+    /// has failed.
     async fn has_no_dead_member(&mut self) -> anyhow::Result<()> {
         let condition = async |cluster: &Cluster| {
             let up = cluster.up();

@@ -7,7 +7,7 @@ use xtask::harness::Cluster;
 
 use super::{FAILOVER_TIMEOUT, Test};
 
-/// Timeout for nodes to exit after SIGTERM, also if all of them stop.
+/// Timeout for nodes to exit after SIGTERM, even if all of them stop at once.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Test {

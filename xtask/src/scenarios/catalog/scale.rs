@@ -10,19 +10,19 @@ use xtask::harness::Cluster;
 use super::Test;
 
 const ZONES: usize = 3;
-/// The first nodes are the seeds of all nodes.
+/// The number of nodes that serve as the seeds of all nodes. They are the first nodes.
 const SEEDS: usize = 3;
 /// Timeout for each phase: all processes share this machine.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Test {
-    /// The nodes are in three zones, and the victims in the leader's. So a quorum of the voters survives, and two
-    /// replicas of every partition.
+    /// The nodes are in three zones, and the killed nodes are all in the leader's zone. So a quorum
+    /// of the voters survives, and so do two replicas of every partition.
     pub(super) async fn kill_a_third(&mut self) -> anyhow::Result<()> {
         let ids = self.ids.clone();
         let seeds = self.addresses(&ids[..SEEDS])?;
-        // The zone of the first node, which usually leads, gets no extra node. If one survived the rest of its zone, it
-        // would get a replica of every partition.
+        // The zone of the first node, which usually leads, gets no extra node. If an extra node
+        // survived the rest of its zone, it would get a replica of every partition.
         let even = ids.len() / ZONES * ZONES;
         let zone_of = |number: usize| number % ZONES + usize::from(number >= even);
         let watch = Stopwatch::start();
@@ -75,7 +75,8 @@ impl Test {
         Ok(())
     }
 
-    /// Waits until one node shows all replicas on the running nodes. Polling all nodes would slow the cluster down.
+    /// Waits until one node shows all replicas on the running nodes. Polling all nodes would slow
+    /// the cluster down.
     async fn replicated(&mut self, what: &str) -> anyhow::Result<()> {
         self.note(&format!("waiting for {what}"));
         let condition = async |cluster: &Cluster| {

@@ -1,5 +1,5 @@
-//! The scenario of a secured cluster: its CA is rotated under load, a node is removed, and every copy of the CA key is
-//! lost.
+//! The scenario of a secured cluster: its CA is rotated under load, a node is removed, and every
+//! copy of the CA key is lost.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,13 +16,14 @@ use xtask::kv::Records;
 
 use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test};
 
-/// How long clients trust the previous CA. The nodes get new certificates in the first quarter.
+/// How long clients trust the previous CA. The nodes get new certificates in the first quarter of
+/// this time.
 const OVERLAP: Duration = Duration::from_secs(20);
 /// Timeout for one request of the load.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two requests to the same node.
 const REQUEST_EVERY: Duration = Duration::from_millis(100);
-/// Timeout for nodes to exit after SIGTERM, also if all of them stop.
+/// Timeout for nodes to exit after SIGTERM, even if all of them stop at once.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Test {
@@ -35,7 +36,8 @@ impl Test {
         self.lose_every_copy(&first, &eraser).await
     }
 
-    /// Starts all nodes with one token. Then a new token lets the harness use the cluster.
+    /// Starts all nodes with the same join token, and then creates a token with which the harness
+    /// uses the cluster.
     pub(super) async fn form_secured(&mut self, first: &str) -> anyhow::Result<()> {
         let shared = Token::generate(Grant::Join)?.to_string();
         for id in &self.ids {
@@ -129,8 +131,9 @@ impl Test {
         Ok(())
     }
 
-    /// Removes a node whose disk was copied. The node is paused, and so it still runs with its connections when the
-    /// others know of the removal. A process on the copy must not get in, either.
+    /// Removes a node whose disk was copied. The node is paused meanwhile, so that it still runs
+    /// with its connections when the others know of the removal. A process that starts on the
+    /// copied disk must be rejected too.
     async fn remove_one(&mut self, first: &str) -> anyhow::Result<()> {
         let leader = self.leader().await?;
         let mut others = self.ids.iter();
@@ -168,7 +171,7 @@ impl Test {
         let records = Arc::clone(self.records.as_ref().context("no client")?);
         self.writer.start(&records, "without");
         self.more_writes().await?;
-        // Its client has to get a new token.
+        // The writer stops, because its client has to get a new token.
         self.writer.finish().await?;
         self.no_write_failed()?;
 
@@ -195,7 +198,7 @@ impl Test {
     }
 }
 
-/// Clients that read from every node and change it. Each fourth request comes on a new connection.
+/// Clients that send reads and writes to every node. Every fourth request uses a new connection.
 struct Requests {
     seen: Arc<Mutex<Result<usize, String>>>,
     _tasks: JoinSet<()>,
@@ -230,7 +233,7 @@ impl Requests {
         }
     }
 
-    /// Returns how many requests were answered, or the first one that failed.
+    /// Returns how many requests were answered, or the error of the first request that failed.
     fn end(self) -> anyhow::Result<usize> {
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         match &*seen {

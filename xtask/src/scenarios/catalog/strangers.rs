@@ -1,5 +1,5 @@
-//! The scenario `strangers`: a secured cluster rejects unauthenticated callers, and accepts members whose certificates
-//! have expired.
+//! The scenario `strangers`: a secured cluster rejects unauthenticated callers, and accepts members
+//! whose certificates have expired.
 
 use std::path::Path;
 
@@ -29,11 +29,11 @@ const HARMFUL: [(Method, &str); 9] = [
 /// How long a node tries to join.
 const JOIN_TIMEOUT_MS: &str = "3000";
 
-/// Fakes the clock of a process: Debian's package `faketime`.
+/// The library that fakes the clock of a process, from Debian's package `faketime`.
 const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
-/// The clock skew. Certificates of members are valid for 30 days. A node whose clock is behind would reject the
-/// harness, whose certificate is not yet valid for that node.
+/// The clock skew. Certificates of members are valid for 30 days. A node whose clock is behind
+/// would reject the harness, whose certificate is not yet valid for that node.
 const CLOCK_SKEW: &str = "+100d";
 
 impl Test {
@@ -47,7 +47,7 @@ impl Test {
         self.with_wrong_clocks().await
     }
 
-    /// Sends in plaintext what would stop a cluster that is not secured.
+    /// Sends the requests in plaintext that would stop a cluster that is not secured.
     async fn without_encryption(&mut self, first: &str) -> anyhow::Result<()> {
         self.note("an unauthenticated caller sends plaintext requests");
         let address = self.cluster.member(first)?.address();
@@ -82,7 +82,7 @@ impl Test {
             .await
     }
 
-    /// Lets a node join through another cluster that poses as this one.
+    /// Lets a node try to join through another cluster that poses as this one.
     async fn through_impostor_seed(&mut self, first: &str) -> anyhow::Result<()> {
         self.note("another cluster poses as this one");
         let mut other = Cluster::new(self.cluster.binary(), self.node_args)?;
@@ -131,8 +131,8 @@ impl Test {
         Ok(())
     }
 
-    /// Restarts members whose clocks are so skewed that all certificates have expired. Their keys are in the replicated
-    /// state.
+    /// Restarts members with clocks that are so skewed that all certificates appear expired. The
+    /// members are still accepted, because their keys are in the replicated state.
     async fn with_wrong_clocks(&mut self) -> anyhow::Result<()> {
         ensure!(
             Path::new(LIBFAKETIME).exists(),

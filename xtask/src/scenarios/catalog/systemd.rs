@@ -1,4 +1,5 @@
-//! The scenario with the unit of `deploy/`: a real systemd starts a node, restarts it after a crash, and stops it.
+//! The scenario with the unit of `deploy/`: a real systemd starts a node, restarts it after a
+//! crash, and stops it.
 
 use anyhow::ensure;
 use xtask::harness::SystemdContainer;
@@ -6,7 +7,7 @@ use xtask::harness::SystemdContainer;
 use super::Test;
 
 const VARIABLES: &str = "NODE_ID=node-1\nHTTP_ADDR=127.0.0.1:7300\nPORT=7301\n";
-/// Retries until the node responds.
+/// A `curl` command that retries until the node responds.
 const CURL: &str =
     "curl --silent --fail --retry 20 --retry-delay 1 --retry-all-errors --max-time 30";
 

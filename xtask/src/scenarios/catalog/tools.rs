@@ -1,4 +1,4 @@
-//! What each [`Scenario`] needs of this machine. Without it, the scenario is skipped.
+//! What each [`Scenario`] needs on this machine. If something is missing, the scenario is skipped.
 
 use std::process::Command;
 
@@ -42,7 +42,7 @@ impl Scenario {
         }
     }
 
-    /// Returns the external programs that it runs, each with its package in Debian.
+    /// Returns the external programs that the scenario runs, each with its Debian package.
     const fn programs(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Alerts => &[("promtool", "prometheus"), ("prometheus", "prometheus")],

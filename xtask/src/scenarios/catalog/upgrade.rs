@@ -1,5 +1,6 @@
-//! A rolling upgrade of a secured `kv` from the previous release, and its rollback, under load. And the upgrade of a
-//! cluster below the floor, which must stop.
+//! A rolling upgrade of a secured `kv` from the previous release, and its rollback, under load.
+//! Also the upgrade of a cluster whose feature level is below the floor, for which all nodes must
+//! stop.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,15 +11,17 @@ use xtask::harness::{Builds, Store};
 
 use super::Test;
 
-/// Timeout for a node to exit after SIGTERM. It is longer than the node's own shutdown timeout, 2 s.
+/// Timeout for a node to exit after SIGTERM. It is longer than the node's own shutdown timeout, 2
+/// s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a node to refuse a cluster below the floor.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Test {
-    /// Takes a secured `kv` from the previous release to this build with the feature level held, back to the
-    /// release, and forward for good. The last round raises the level if this build has a higher one.
+    /// Upgrades a secured `kv` from the previous release to this build while the feature level is
+    /// held, rolls it back to the release, and upgrades it for good. The last round raises the
+    /// level if this build has a higher one.
     pub(super) async fn rolling_upgrade(&mut self, store: Store) -> anyhow::Result<()> {
         let builds = self.form_with_previous_release(store).await?;
         let view = self.cluster.newest_view().await?;
@@ -40,8 +43,9 @@ impl Test {
         Ok(())
     }
 
-    /// Holds the previous release at a lower level, so that it behaves like an older one. One node alone cannot be upgraded
-    /// then, but all nodes together can, while one of them stays away.
+    /// Holds the previous release at a lower feature level, so that it behaves like an older
+    /// release. A single node cannot be upgraded then, but all nodes together can, even while one
+    /// of them stays away.
     pub(super) async fn upgrade_from_below_floor(&mut self) -> anyhow::Result<()> {
         let older = FLOOR - 1;
         let all = self.shuffled_ids();
@@ -82,7 +86,8 @@ impl Test {
         self.all_run(&builds.new, FEATURE_LEVEL).await
     }
 
-    /// Builds both releases, and forms a secured cluster of the previous one.
+    /// Builds the previous release and this build, and forms a secured cluster of the previous
+    /// release.
     async fn form_with_previous_release(&mut self, store: Store) -> anyhow::Result<Builds> {
         let progress = self.progress.clone();
         let builds = tokio::task::spawn_blocking(move || progress.suspend(Builds::of_kv)).await??;

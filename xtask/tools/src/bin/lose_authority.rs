@@ -1,4 +1,5 @@
-//! Fault injection: deletes the CA key in the data directory of a stopped node, as a disk failure could.
+//! Fault injection: deletes the CA key in the data directory of a stopped node, as a disk failure
+//! could.
 //!
 //! `cargo xtask cluster-test --scenario replace-authority` runs it. Operators replace a CA with
 //! `clusterkit authority rotate`.

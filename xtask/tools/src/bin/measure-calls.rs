@@ -1,9 +1,12 @@
-//! A node with typed calls, and the load for it and for Valkey, for `cargo xtask bench`.
+//! A node with typed calls, and the load generator for that node and for Valkey, for
+//! `cargo xtask bench`.
 //!
-//! With `--store memory|redb --profile lan`, as the harness starts it, it is the node. With `ours|valkey set|get CALLERS MILLIS ADDRESS...` it
-//! is one client with so many callers, and prints what they have done. Both systems get the same batching: the commands that have
-//! queued for a primary of Valkey are one pipeline, with one `WAIT 2 0` after writes. In place of `ours`, `sqlite` calls the service of
-//! `clusterkit new --sqlite`, and `sqlite insert` writes a new key each time.
+//! With `--store memory|redb --profile lan`, as the harness starts it, this program is the node.
+//! With `ours|valkey set|get CALLERS MILLIS ADDRESS...` it is one client with `CALLERS` concurrent
+//! callers, and prints their results. Both systems get the same batching: the commands that have
+//! queued for a primary of Valkey are one pipeline, with one `WAIT 2 0` after writes. In place of
+//! `ours`, `sqlite` calls the service of `clusterkit new --sqlite`, and `sqlite insert` writes a
+//! new key each time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +31,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const VALUE: &[u8] = &[b'v'; 100];
 const KEYS: usize = 10_000;
 
-/// A caller times one call in so many.
+/// A caller measures the latency of one out of this many calls.
 const TIMED_EVERY: u64 = 8;
 
 #[derive(Serialize, Deserialize)]
@@ -126,7 +129,8 @@ type Command = (Bytes, oneshot::Sender<()>);
 
 enum System {
     Ours(Client),
-    /// With the number of the next new key, if it inserts.
+    /// The client of the SQLite service, with the number of the next new key if the load inserts
+    /// rows.
     Sqlite(Client, Option<AtomicU64>),
     /// The queue of each primary.
     Valkey(Vec<mpsc::UnboundedSender<Command>>),
@@ -145,7 +149,7 @@ impl System {
                     .as_ref()
                     .map(|next| next.fetch_add(1, Ordering::Relaxed));
                 let key = match next {
-                    // Keys are inserted all over the table.
+                    // The multiplication spreads the inserted keys over the whole table.
                     Some(number) => format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
                     None => str::from_utf8(key)?.into(),
                 };
@@ -256,7 +260,7 @@ async fn load(args: &[String]) -> anyhow::Result<()> {
         let system = Arc::clone(&system);
         tasks.spawn(async move {
             let own = keys.iter().enumerate().skip(caller).step_by(callers);
-            // Without a time, each key is written once.
+            // If the duration is zero, each key is written once.
             let own = own.clone().cycle().take(if lasts.is_zero() {
                 own.count()
             } else {

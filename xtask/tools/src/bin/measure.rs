@@ -1,7 +1,8 @@
 //! A node that times calls of the library in its own process, for `cargo xtask bench`.
 //!
-//! It reads the variables of [`Options::from_env`], and keeps no WAL with `STORE=memory`. Each `POST /measure/...` on
-//! the port of the cluster runs one measurement. xtask cannot make these calls itself: it is not optimised.
+//! It reads the variables of [`Options::from_env`], and keeps no WAL with `STORE=memory`. Each
+//! `POST /measure/...` on the port of the cluster runs one measurement. The benchmark program
+//! cannot make these calls itself, because it is not optimised.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -87,7 +88,8 @@ fn respond(result: anyhow::Result<Value>) -> Response {
     result.map(Json).map_err(failure)
 }
 
-/// Lets `writers` tasks write to the partitions of this node for `lasts`, each with one write in flight.
+/// Lets `writers` tasks write to the partitions of this node for `lasts`, each with one write in
+/// flight.
 async fn count_writes(
     replica: &KvReplica,
     writers: usize,
@@ -121,7 +123,7 @@ async fn count_writes(
     Ok(json!({"count": count?, "seconds": start.elapsed().as_secs_f64()}))
 }
 
-/// Returns the nanoseconds that `locate` takes, and those for hashing the key alone.
+/// Returns the nanoseconds that `locate` takes, and the nanoseconds for hashing the key alone.
 fn time_lookups(
     node: &ClusterKit,
     locate: impl Fn(&[u8]) -> anyhow::Result<()>,
@@ -144,7 +146,8 @@ fn time_lookups(
     ))
 }
 
-/// Returns the milliseconds to plan and verify the join of one node, and those of rendezvous hashing.
+/// Returns the milliseconds to plan and verify the join of one node, and the milliseconds that
+/// rendezvous hashing takes.
 fn time_join(partitions: u32, nodes: u32) -> anyhow::Result<Value> {
     let node = |number: u32| {
         let id = NodeId::new(format!("node-{number:05}"))?;

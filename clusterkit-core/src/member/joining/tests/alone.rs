@@ -1,8 +1,9 @@
-//! When a node bootstraps that no other node responds to.
+//! Tests of when a node bootstraps a cluster if no other node responds to it.
 
 use super::*;
 
-/// Returns after how many milliseconds the node at the first address bootstraps, if no other node responds.
+/// Returns after how many milliseconds the node at the first address bootstraps, if no other node
+/// responds.
 fn bootstraps_alone(rules: Rules, seeds: &[Arc<str>]) -> Option<u64> {
     let me = Peer {
         node: NodeId::new("n0").unwrap(),

@@ -1,8 +1,10 @@
-//! Groups that are large enough for partial rounds: they form one cluster, with a linear number of greetings.
+//! Groups that are large enough for partial rounds: they form one cluster, with a linear number of
+//! greetings.
 
 use super::*;
 
-/// Runs `lab` until every node is a member of a settled cluster. Returns the number of greetings up to then.
+/// Runs `lab` until every node is a member of a settled cluster. Returns the number of greetings up
+/// to then.
 #[track_caller]
 fn greetings_to_form(mut lab: Lab) -> u64 {
     let plan = lab.plan;
@@ -23,7 +25,8 @@ fn greetings_to_form(mut lab: Lab) -> u64 {
 
 #[test]
 fn the_greetings_per_node_do_not_grow_with_the_number_of_nodes() {
-    // Without `expect`, every node contacts all its seeds, so one name for all nodes is not linear.
+    // Without `expect`, every node contacts all its seeds, so the number of greetings is not linear
+    // if one host name resolves to all nodes.
     for (shape, expects) in [
         (Shape::Hub, false),
         (Shape::Hub, true),

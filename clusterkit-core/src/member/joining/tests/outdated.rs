@@ -36,11 +36,12 @@ fn a_member_that_was_given_up_does_not_return() {
     // The other node may not know yet that this one has joined.
     assert_eq!(next(1_009, vec![]), Next::Return);
 
-    // A node of an abandoned history joins as a new one, also if the cluster has its disk under another id.
+    // A node that was admitted in an abandoned history joins as a new node, even if the cluster
+    // knows its disk under another id.
     for knows in [vec![], vec![peer(1, 5)]] {
         assert_eq!(search(9, knows, true).decide(false, now), Next::Outdated);
     }
-    // A running node learns of both.
+    // A running node also learns of its exclusion, in both cases.
     for disowns in [false, true] {
         assert_eq!(
             search(9, vec![], disowns).take_exclusion(),
@@ -62,7 +63,7 @@ fn only_a_later_process_that_was_a_member_makes_the_data_directory_outdated() {
     };
     let now = Instant::from_millis(1);
     let next = |standing| {
-        // The second process has ended before it was a member again.
+        // The second process ended before it became a member again.
         let me = process(1, 3);
         let last = process(1, 1).incarnation;
         let mut joining = ClusterSearch::new(me, last, cluster, true, Rules::default(), now);

@@ -1,8 +1,9 @@
 //! Cloned data directories: a second process of a node, which must not run beside the first one.
 //!
-//! One of the two is the process of the slot and behaves like any other. The second one, its twin, only contacts the
-//! seeds and must always detect that it runs on a clone. If the original was down when the clone started, the clone
-//! becomes the node, and the original is the twin until the clone is gone.
+//! One of the two is the process of the slot, and behaves like any other process. The second
+//! process, its twin, only contacts the seeds and must always detect that it runs on a clone. If
+//! the original was down when the clone started, the clone becomes the node, and the original is
+//! the twin until the clone is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use crate::core_level::world::agenda::{Asker, Event, Slot, Talk};
 
 /// Pause before a refused process is started again.
 pub(crate) const RESTART_PAUSE: Duration = Duration::from_millis(300);
-/// Time before and after the copy without other faults. A process that reaches no member cannot
-/// detect that it runs on a copy.
+/// The time before and after the copy that must be free of other faults. A process that reaches no
+/// member cannot detect that it runs on a copy.
 const CALM: Duration = Duration::from_secs(4);
 
 impl World {
@@ -93,7 +94,8 @@ impl World {
     pub(crate) fn start_twin(&mut self, slot: Slot) {
         let random = self.seeds_rng.u64();
         let process = self.process(slot);
-        // If both started at the same moment, either of them could become the node.
+        // The twin waits until the slot's process is a member. If both started at the same moment,
+        // either of them could become the node.
         let is_up = process.running && process.phase == Phase::Member;
         let Some(twin) = process.twin.as_ref().filter(|twin| twin.search.is_none()) else {
             return;
@@ -130,7 +132,8 @@ impl World {
             Next::Wait(_) => self.plan_round(who),
             Next::Copy(_) | Next::Outdated => {
                 Checker::CopiesAreRefused.ran();
-                // The twin exits, and its supervisor finds the record of the process on the other directory.
+                // The twin exits, and its supervisor finds the record of the process on the other
+                // directory.
                 let twin = self.process(slot).twin.as_ref();
                 if let Some(disk) = twin.map(|twin| twin.disk.clone()) {
                     self.report_death(slot, &disk);

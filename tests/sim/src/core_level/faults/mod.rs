@@ -26,7 +26,7 @@ use super::world::agenda::{Event, Purpose, Slot};
 /// Time between the announcement of a restart and the restart.
 const ANNOUNCED_BEFORE: Duration = Duration::from_millis(200);
 
-/// Time for which an overloaded machine runs between two stalls.
+/// The time for which an overloaded machine runs between two stalls.
 const RUNS_FOR: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(1)..=Duration::from_millis(30);
 
@@ -34,10 +34,10 @@ const RUNS_FOR: std::ops::RangeInclusive<Duration> =
 enum Found {
     /// No store.
     Nothing,
-    /// A copy from the start of an earlier process, if there is one. The application detects younger copies,
-    /// and it only runs at the full level.
+    /// A copy from the start of an earlier process, if there is one. More recent copies are
+    /// detected by the application, which only runs at the full level.
     Copy,
-    /// A copy of the store of this node.
+    /// A copy of the store of the given node.
     Other(Slot),
 }
 
@@ -204,7 +204,8 @@ impl World {
             .plan(resumes + runs, Event::Starve { slot, most, until });
     }
 
-    /// Lets the application of `slot` report this health of its node, because of the fault `number`.
+    /// Lets the application of `slot` report `health` for its node. `number` is the fault that
+    /// causes the report.
     fn say(&mut self, slot: Slot, number: Option<usize>, health: Health) -> Check {
         let report = HealthReport::new(health, "drawn").unwrap_or_default();
         let process = self.process_mut(slot);
@@ -224,7 +225,7 @@ impl World {
         node >= 1 && node as usize <= self.processes.len()
     }
 
-    /// Ends the process of `node`, and its whole machine unless unsynced writes are kept.
+    /// Ends the process of `node`. Unless unsynced writes are kept, its whole machine reboots too.
     fn crash_known(&mut self, node: Slot, unsynced: Unsynced, lasts: Duration) {
         if self.is_known_slot(node) && self.process(node).running {
             self.bounce(node, lasts);
@@ -235,7 +236,7 @@ impl World {
         }
     }
 
-    /// Replaces a disk by an empty one, unless it is the last one with the log.
+    /// Replaces a disk by an empty one, unless it is the last disk that has the log.
     fn wipe_known(&mut self, node: Slot, lasts: Duration) {
         if !self.is_known_slot(node) {
             return;
@@ -265,7 +266,8 @@ impl World {
             && self.is_known_slot(of)
             && self.has_store_of(of, node)
         {
-            // A node that gets back a copy of its own store, made while its last process ran, cannot know that.
+            // A node cannot detect that it got back a copy of its own store that was made while its
+            // last process ran.
             return;
         }
         let slots = 1..=Slot::try_from(self.processes.len()).unwrap_or(Slot::MAX);
@@ -297,7 +299,8 @@ impl World {
         disk.told_from = Some(disk.incarnation.next(0));
     }
 
-    /// Returns true if the store of `slot` was copied from `node`, and no process has used it since.
+    /// Returns true if the store of `slot` was copied from `node`, and no process has used it
+    /// since.
     fn has_store_of(&self, slot: Slot, node: Slot) -> bool {
         let disk = self.process(node).disk.id;
         let label = self.process(slot).disk.label;

@@ -23,19 +23,19 @@ use crate::core_level::oracles::violation::Check;
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Event, Purpose, Slot};
 
-/// Interval in which the operator checks whether a change is taken back.
+/// The interval at which the operator checks whether a change has been reverted.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 impl World {
-    /// Lets the operator take the change `standing` back, and repeats that until the change is gone
-    /// for good. The commands that begin and end it may be lost or arrive late.
+    /// Lets the operator revert the change `standing`, and repeats that until the change is gone
+    /// for good. The commands that make and revert the change may be lost or arrive late.
     pub(crate) fn lift(&mut self, standing: Standing) {
         let begins_it = |fault: &ScheduledFault| {
             (fault.at..fault.ends_at()).contains(&self.now)
                 && Standing::of(&fault.fault, id).as_ref() == Some(&standing)
         };
         if self.faults.faults().iter().any(begins_it) {
-            // Another fault has made the same change. Its own end takes it back.
+            // Another fault has made the same change. The end of that fault reverts it.
             return;
         }
         if standing.holds(&self.log.state)

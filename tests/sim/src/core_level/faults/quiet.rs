@@ -7,7 +7,7 @@ use std::time::Duration;
 pub(crate) struct Quiet {
     /// End of the last fault.
     pub(crate) begins: Duration,
-    /// Timeout until the cluster must have settled.
+    /// The time within which the cluster must settle.
     pub(crate) limit: Duration,
     /// When the cluster had settled, and the length of the log at that time.
     pub(crate) settled: Option<(Duration, u64)>,

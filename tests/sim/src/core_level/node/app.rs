@@ -1,8 +1,9 @@
 //! The simulated application: the replicas on each node, and the acknowledged writes.
 //!
-//! It follows the rules that ClusterKit sets for applications. A primary acknowledges a write when every live member
-//! and every joining node of its view has it. A node rejects a write if it has seen a newer epoch. A node copies only
-//! from a primary that knows the stage and is not stale.
+//! The application follows the rules that ClusterKit sets for applications. A primary acknowledges
+//! a write when every live member and every joining node in its view has the write. A node rejects
+//! a write if it has seen a newer epoch. A node copies only from a primary that knows the stage and
+//! is not stale.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +53,7 @@ pub(crate) struct Held {
 #[derive(Debug)]
 pub(crate) struct App {
     pub(crate) truth: Vec<Truth>,
-    /// By slot, then by partition.
+    /// The replicas, indexed by slot and then by partition.
     held: Vec<BTreeMap<PartitionId, Held>>,
     /// By slot: copies of the store, made at the start of each of the last two processes.
     copies: Vec<[Option<Copy>; 2]>,
@@ -88,8 +89,8 @@ impl App {
         }
     }
 
-    /// Replaces the store of `slot` by the copy from the start of the process before the last one.
-    /// Returns the label in it, or `None` if there is no copy.
+    /// Replaces the store of `slot` by the copy that was made at the start of the second-to-last
+    /// process. Returns the label in that copy, or `None` if there is no copy.
     pub(crate) fn put_copy_back(&mut self, slot: Slot) -> Option<Label> {
         let at = slot as usize - 1;
         let (label, held) = self.copies[at][0].clone()?;
@@ -97,7 +98,8 @@ impl App {
             .as_ref()
             .is_some_and(|(last, _)| *last == label)
         {
-            // Two processes on copies of one directory have written the same label, so no node can notice the change.
+            // Two processes on copies of one directory have written the same label, so no node can
+            // notice the change.
             return None;
         }
         self.held[at] = held;

@@ -1,7 +1,8 @@
 //! Discovery: how a starting process finds its cluster, as the embedded node does it.
 //!
-//! `clusterkit_core::member::joining` decides which nodes the process contacts and what follows from their
-//! responses. `join` carries the decisions out. Requests and responses use the simulated network.
+//! `clusterkit_core::member::joining` decides which nodes the process contacts and what follows
+//! from their responses. `join` carries the decisions out. Requests and responses use the simulated
+//! network.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,12 +80,12 @@ impl World {
         }
     }
 
-    /// Lets `who` decide after a delay, without another round of questions.
+    /// Lets `who` decide after a delay, without another round of greetings.
     pub(crate) fn plan_decision(&mut self, who: Asker, after: Duration) {
         self.plan_talk(who, after, Talk::Decide { round: 0 });
     }
 
-    /// Lets `who` ask again after a pause, which grows each time.
+    /// Lets `who` start another round of greetings after a backoff, which grows each time.
     pub(crate) fn plan_round(&mut self, who: Asker) {
         if let Some(search) = self.search_of(who) {
             let pause = search.pause;
@@ -161,7 +162,8 @@ impl World {
         }
     }
 
-    /// Asks every seed and every other known node. A member asks only nodes that are not members.
+    /// Sends a greeting to every seed and every other known node. A member greets only nodes that
+    /// are not members.
     fn ask_around(&mut self, who: Asker) {
         let (seeds, is_name) = self.seeds_of(who);
         let process = self.process(who.slot);
@@ -229,7 +231,8 @@ impl World {
         }
     }
 
-    /// Returns the greeting of `who`: its own record and the members it knows, the asker first.
+    /// Returns the greeting of `who`, which has its own record and the members that it knows. The
+    /// member on the disk `asker` is listed first.
     pub(crate) fn greeting(
         &mut self,
         who: Asker,
@@ -265,18 +268,20 @@ impl World {
         runs.then_some(Asker { slot, is_twin })
     }
 
-    /// Returns the addresses in the seed list of `who`, and whether one name stands for them.
+    /// Returns the addresses in the seed list of `who`, and whether a single host name resolves to
+    /// all of them.
     fn seeds_of(&self, who: Asker) -> (Vec<Arc<str>>, bool) {
         let lists = self.settings.seeds;
         let has_left = |process: &&Process| process.phase == Phase::Left;
         let (left, mut stays): (Vec<&Process>, Vec<&Process>) =
             self.processes.iter().partition(has_left);
         if !left.is_empty() {
-            // A removed node is not a seed any more. Where it was the only one, the operator names a member instead: a
-            // node that finds only itself in its list forms a cluster.
+            // A removed node is no longer a seed. If it was the only seed, the operator names a
+            // member instead, because a node that finds only itself in its list forms a cluster.
             stays.order_by_key(|process| process.disk.cluster.is_none());
         }
-        // The silence of members that no list names would not show that there is a cluster.
+        // List at least the expected number of nodes. If no list named the members, their silence
+        // would not show that there is a cluster.
         let named = SEEDS_MAX.max(self.settings.expected);
         let all: Vec<Arc<str>> = stays
             .iter()
@@ -316,7 +321,7 @@ impl Disk {
     }
 }
 
-/// Returns the members in `view`, the one on the disk `first` at the start.
+/// Returns the members in `view`, beginning with the member on the disk `first`.
 fn known(view: &ClusterState, first: Option<DiskId>) -> Vec<Peer> {
     let is_first = |node: &&Arc<Node>| Some(node.disk) == first;
     let first = view.nodes().find(is_first);
@@ -336,7 +341,7 @@ fn known(view: &ClusterState, first: Option<DiskId>) -> Vec<Peer> {
         .collect()
 }
 
-/// Returns true if `id` is that of the founder of a cluster.
+/// Returns true if `id` is the id of the node that bootstrapped a cluster.
 pub(crate) fn is_founder(id: Option<RaftId>) -> bool {
     id == Some(RaftId::BOOTSTRAP)
 }

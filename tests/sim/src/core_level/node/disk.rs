@@ -23,7 +23,7 @@ pub(crate) struct Disk {
     pub(crate) others: Vec<Arc<str>>,
     /// Whether the operator allows a process on this disk to form a cluster.
     pub(crate) may_form: bool,
-    /// Proof of the last graceful shutdown that the lease was over.
+    /// The proof, saved by the last graceful shutdown, that the lease had ended.
     pub(crate) farewell: Option<Farewell>,
     /// The lock that a process on this directory gets.
     pub(crate) lock: LockId,
@@ -31,7 +31,8 @@ pub(crate) struct Disk {
     pub(crate) record: Option<ProcessRecord>,
     /// The hooks have handled all events up to this one.
     pub(crate) cursor: Option<EventSeq>,
-    /// The label in the application's store. The store can be lost alone.
+    /// The label in the application's store. The store can be lost while the data directory
+    /// survives.
     pub(crate) label: Option<Label>,
     /// The first process that can report that the store was lost or replaced.
     pub(crate) told_from: Option<Incarnation>,

@@ -1,7 +1,8 @@
-//! The driver of one process: it feeds every input to its [`Member`], and carries out the member's outputs.
+//! The driver of one process: it feeds every input to its [`Member`], and carries out the member's
+//! outputs.
 //!
-//! The embedded node drives the same state machine. Probes are idealised: the response is decided when the probe is
-//! sent, so only the response is an event.
+//! The embedded node drives the same state machine. Probes are idealised: the response is decided
+//! when the probe is sent, so only the response is an event.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -30,11 +31,12 @@ use crate::core_level::world::join_tokens::Keys;
 
 /// Time for computing a placement.
 const PLACING: RangeInclusive<Duration> = Duration::from_micros(50)..=Duration::from_millis(5);
-/// Interval in which a deposed leader that is cut off checks whether it can learn that.
+/// The interval at which a deposed leader that is cut off checks whether it can learn that it was
+/// deposed.
 const DEPOSED_RETRY: Duration = Duration::from_millis(250);
-/// Time until an error of a connection is known.
+/// The time until a connection error is noticed.
 const AT_ONCE: Duration = Duration::from_millis(1);
-/// Number of probes in a thousand that are refused, of those that reach no process.
+/// The share of probes that are refused, in permille of the probes that reach no process.
 const REFUSED_PERMILLE: u32 = 300;
 
 impl World {
@@ -45,8 +47,8 @@ impl World {
         Time { now, wall }
     }
 
-    /// Lets the process of `slot` take part in the cluster of the run, if it belongs to it. Before the process
-    /// knows that the cluster is settled, it only admits other nodes.
+    /// Lets the process of `slot` take part in the cluster of the run, if it belongs to it. Before
+    /// the process knows that the cluster is settled, it only admits other nodes.
     pub(crate) fn begin_member(&mut self, slot: Slot) -> Check {
         let process = self.process(slot);
         let is_ours =
@@ -60,7 +62,8 @@ impl World {
         self.show(slot)
     }
 
-    /// Returns the part that the process of `slot` takes in its cluster. `None` if it belongs to none.
+    /// Creates the `Member` of the process of `slot`. Returns `None` if the process belongs to no
+    /// cluster.
     pub(crate) fn new_member(&self, slot: Slot) -> Option<Box<Member>> {
         let process = self.process(slot);
         let (cluster, me) = process.disk.cluster.zip(process.disk.raft_id)?;
@@ -120,7 +123,8 @@ impl World {
         self.tell(slot, Input::State { state, leadership })
     }
 
-    /// Lets `slot` learn who leads, if the log reaches it. Returns true if that is news.
+    /// Lets `slot` learn who the leader is, if the log reaches it. Returns true if its known leader
+    /// or term has changed.
     fn hear_of_leader(&mut self, slot: Slot) -> bool {
         let leader = self.log.leader.filter(|&leader| leader != slot);
         let Some(leader) = leader.filter(|_| self.receives_log(slot)) else {
@@ -146,7 +150,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets the member of `slot` continue at the time for which it asked.
+    /// Wakes the member of `slot` at the time that it requested.
     pub(crate) fn wake(&mut self, slot: Slot) -> Check {
         let now = self.now;
         // Only the latest planned wake-up counts.
@@ -181,7 +185,8 @@ impl World {
             }
         }
         self.follow_status(slot)?;
-        // A prolonged lease begins no new token.
+        // A lease that is only extended creates no new token, so check the tokens only if its
+        // liveness or its fence has changed.
         if lease(self) != before {
             return self.check_tokens_soon();
         }
@@ -282,8 +287,8 @@ impl World {
                 self.plan_input(slot, DEPOSED_RETRY, Input::Transferred(correlation_id));
             }
             Output::Note(Note::NotAnnounced(_)) if self.process(slot).was_copied => {
-                // A process on a copied directory was announced for this node. The operator restarts this
-                // process, and then it detects that its directory is outdated.
+                // A process on a copied directory was announced for this node. The operator
+                // restarts this process, and then it detects that its directory is outdated.
                 self.bounce(slot, RESTART_PAUSE);
             }
             Output::Publish | Output::Note(_) | Output::Wait(_) => {}
@@ -323,7 +328,8 @@ impl World {
                     && (is_cut || !self.process(to.slot).running)
                     && self.refusals_rng.chance(REFUSED_PERMILLE)
                 {
-                    // A firewall in front of a running process refuses like a machine whose process has died.
+                    // A firewall in front of a running process refuses like a machine whose process
+                    // has died.
                     self.plan(slot, way + back, What::Refused(probe.target));
                 }
                 if !self.is_awake(to.slot) || is_cut {
@@ -437,7 +443,7 @@ impl World {
         self.agenda.plan(self.now + after, event);
     }
 
-    /// Asks for admission to a first cluster, through the members at these addresses.
+    /// Requests admission to the process's first cluster, through the members at these addresses.
     pub(crate) fn seek_admission(&mut self, slot: Slot, through: Vec<Arc<str>>) {
         let asking = JoinClient::new(through, ROUND_PAUSE.1);
         self.process_mut(slot).asking = Some(asking);
@@ -602,7 +608,8 @@ impl World {
             self.trace_situation(slot);
         }
         if truly && self.can_lead(slot) {
-            // The begin of the round, not later than it really was, by a clock that may be fast.
+            // Report a start time for the confirmation round that is not later than the real one,
+            // even on a clock that runs fast.
             let took = Duration::ZERO..=Duration::from_millis(60);
             let begun_at = time.now - self.rng.duration(took) * 2;
             let term = self.log.term;
@@ -616,7 +623,8 @@ impl World {
         }
     }
 
-    /// Returns the member `id` if its own process is known to run.
+    /// Returns the slot and the `life` of the process of the member `id`, if that process is
+    /// running.
     pub(crate) fn runs_as(&self, id: RaftId) -> Option<(Slot, u32)> {
         let home = self.home_of(id)?;
         let process = self.process(home);

@@ -1,7 +1,7 @@
 //! The hooks of one node: they take time and can fail.
 //!
-//! `clusterkit_core::hooks::HookOrder` decides which hook is called when, as in the embedded node. Simulator events
-//! stand in for the tasks of the application.
+//! `clusterkit_core::hooks::HookOrder` decides which hook is called when, as in the embedded node.
+//! Simulator events stand in for the tasks of the application.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::core_level::oracles::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{HookCall, Purpose, Slot, What};
 
-/// Time for which answers are collected before they are sent.
+/// The time for which acknowledgements are collected before they are sent.
 const ANSWER_COLLECT: Duration = Duration::from_millis(10);
 
 /// Interval in which a hook checks whether the job on its partition has ended.
@@ -192,7 +192,8 @@ impl World {
         self.call_hooks(slot)
     }
 
-    /// Lets the hooks of `slot` continue at the time for which they asked, and sends their responses.
+    /// Wakes the hooks of `slot` at the time that they requested, and proposes their
+    /// acknowledgements.
     pub(crate) fn wake_hooks(&mut self, slot: Slot) -> Check {
         let now = self.now;
         let local = self.time_of(slot);

@@ -1,8 +1,8 @@
 //! Singleton jobs: an application runs them while it owns a partition.
 //!
-//! The invariant: two jobs of one partition never run at the same time. A job ends by itself, soon after the
-//! application has learned that the ownership is lost, or when its token expires. Before a planned change of the
-//! primary, the cluster lets running jobs finish.
+//! The invariant: two jobs of one partition never run at the same time. A job ends by itself, soon
+//! after the application has learned that the ownership is lost, or when its token expires. Before
+//! a planned change of the primary, the cluster lets running jobs finish.
 
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ use crate::core_level::oracles::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Slot, What};
 
-/// Longest time from the loss of an ownership until a job under it has ended: usually the time to drop a future,
-/// sometimes a step that cannot be interrupted.
+/// The longest time from the loss of an ownership until a job under it has ended. The first value
+/// is the usual time to drop a future, and the second is for an occasional step that cannot be
+/// interrupted.
 const CUT_OFF: [Duration; 2] = [Duration::from_millis(5), Duration::from_secs(2)];
 
 impl World {
@@ -55,13 +56,15 @@ impl World {
         Ok(())
     }
 
-    /// Returns true if a job on `id` runs on `slot`. A job never continues after the end of its token.
+    /// Returns true if a job on `id` runs on `slot`. A job never continues after the end of its
+    /// token.
     pub(crate) fn runs_job(&self, slot: Slot, id: PartitionId) -> bool {
         let process = self.process(slot);
         process.running && process.jobs.contains_key(&id) && self.may_work(slot)
     }
 
-    /// Checks what `slot` reports as released: a later owner than that of a running job may not begin yet.
+    /// Checks the epoch that `slot` reports as released. While a job is running, the report must
+    /// not allow a later owner of its partition to begin.
     pub(crate) fn check_released(&self, slot: Slot, released: Epoch) -> Check {
         for (&id, job) in &self.process(slot).jobs {
             let ownerships = self.oracle.ownerships.get(&id);
@@ -93,7 +96,8 @@ impl World {
         }
     }
 
-    /// Lets the jobs under these lost ownerships end soon. Returns the ownerships under which none runs.
+    /// Lets the jobs under these lost ownerships end soon. Returns the ownerships under which no
+    /// job runs.
     pub(crate) fn cut_off(&mut self, slot: Slot, lost: Vec<Ownership>) -> Vec<Ownership> {
         let mut ended = Vec::new();
         for ownership in lost {
@@ -116,7 +120,7 @@ impl World {
         let (id, epoch) = ownership;
         let jobs = &mut self.process_mut(slot).jobs;
         let Some(job) = jobs.get(&id).copied().filter(|job| job.epoch == epoch) else {
-            // The lease was over before.
+            // The job was already ended when the lease expired.
             return self.tell(slot, Input::WorkEnded(vec![(id, epoch)]));
         };
         jobs.remove(&id);

@@ -106,7 +106,7 @@ impl World {
         let disk = DiskId::from_bytes(self.rng.bytes16());
         let process = self.process_mut(slot);
         process.disk = Disk::new(disk);
-        // Only nodes of the first start may form a cluster.
+        // Only the nodes with which the run began may form a cluster.
         process.disk.may_form = false;
         process.phase = Phase::Looking;
         self.app.wipe(slot);
@@ -251,7 +251,8 @@ impl World {
         self.tell(slot, Input::Settled)
     }
 
-    /// Ends a process that does not support the feature level of the cluster. The next one does.
+    /// Ends a process that does not support the feature level of the cluster. The next process runs
+    /// a build that supports it.
     pub(crate) fn replace_build(&mut self, slot: Slot) {
         let given = self.process(slot).feature_level;
         let current = self.log.state.feature_level();

@@ -1,4 +1,5 @@
-//! The state that a process keeps for discovery, replication, jobs and shutdown, and for the oracle of its decisions.
+//! The state that a process keeps for discovery, replication, jobs and shutdown, and for the oracle
+//! of its decisions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,12 +18,14 @@ use crate::core_level::world::agenda::{Answer, Slot};
 pub(crate) struct LeaderHistory {
     /// When the last heartbeats of each node arrived, by this process's own clock.
     pub(crate) heard: BTreeMap<RaftId, VecDeque<Instant>>,
-    /// When each node last reported itself down. A paused leader receives many heartbeats at one moment.
+    /// When each node last reported itself down. A paused leader receives many heartbeats at one
+    /// moment.
     pub(crate) gone: BTreeMap<RaftId, Instant>,
-    /// Sightings of nodes that other members have reported.
+    /// The sightings that other members have reported, keyed by the reporter and the node that it
+    /// saw.
     pub(crate) seen: BTreeMap<(RaftId, RaftId), Seen>,
-    /// Live nodes that the leader has proposed to mark down, each with the log entry if that is known. The leader
-    /// repeats the proposal until it has applied it.
+    /// Live nodes that the leader has proposed to mark down, each with the log index of the command
+    /// if that is known. The leader repeats the proposal until it has applied the command.
     pub(crate) marked_down: BTreeMap<RaftId, Option<LogIndex>>,
     /// Moves that the leader has proposed to cancel.
     pub(crate) reverted: BTreeSet<(PartitionId, StageId)>,
@@ -30,7 +33,7 @@ pub(crate) struct LeaderHistory {
     pub(crate) open: BTreeMap<CorrelationId, Vec<RaftId>>,
 }
 
-/// A reported answer to a probe.
+/// A response to a probe, as a member has reported it to the leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seen {
     /// How long before its report the probe was sent.
@@ -41,7 +44,8 @@ pub(crate) struct Seen {
 }
 
 impl LeaderHistory {
-    /// Ends a proposal. The leader has no reason to repeat one that was refused.
+    /// Records the result of a proposal. The leader has no reason to repeat a proposal that was
+    /// refused.
     pub(crate) fn close(&mut self, correlation_id: CorrelationId, result: &Answer) {
         for node in self.open.remove(&correlation_id).into_iter().flatten() {
             match result {
@@ -65,7 +69,7 @@ impl LeaderHistory {
 #[derive(Debug)]
 pub(crate) struct Search {
     pub(crate) joining: ClusterSearch,
-    /// Number of the current round of questions, 0 between two rounds.
+    /// The number of the current round of greetings, or 0 between two rounds.
     pub(crate) round: u64,
     /// Number of responses that are still missing.
     pub(crate) open: usize,
@@ -75,17 +79,20 @@ pub(crate) struct Search {
     pub(crate) is_complete: bool,
     /// Whether a member of a settled cluster has talked to this process.
     pub(crate) knows_cluster: bool,
-    /// Nodes whose responses back this one, and the times of the responses.
+    /// The nodes whose responses back this node as the founder of a cluster, and the times of those
+    /// responses.
     pub(crate) backers: BTreeMap<DiskId, Duration>,
 }
 
-/// What the application of one process knows of the copies on other nodes, as a primary and as a copying node.
+/// What the application of one process knows of the copies on other nodes, as a primary and as a
+/// copying node.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
-    /// The copies without which this primary acknowledges no write, each with the stage under which it was
-    /// admitted and the epoch of the primary.
+    /// The replicas without which this primary acknowledges no write, each with the stage under
+    /// which it was admitted and the epoch of the primary.
     pub(crate) admitted: BTreeMap<(PartitionId, RaftId), (StageId, Epoch)>,
-    /// Since when this primary has not reached a copy that it needs.
+    /// For each replica that this primary needs but cannot reach, the time since which it has been
+    /// unreachable.
     pub(crate) missing: BTreeMap<(PartitionId, RaftId), Duration>,
     /// The epoch of the primary that has admitted the copy on this node.
     pub(crate) admitted_by: BTreeMap<PartitionId, Epoch>,
@@ -110,7 +117,7 @@ pub(crate) struct Stop {
     pub(crate) feature_level: u32,
     /// The process must have applied this entry before it continues.
     pub(crate) after: LogIndex,
-    /// Whether only closing is left.
+    /// Whether the only remaining step is to close files and connections.
     pub(crate) closing: bool,
 }
 

@@ -51,7 +51,8 @@ pub(crate) struct Process {
     pub(crate) feature_level: u32,
     pub(crate) disk: Disk,
     pub(crate) running: bool,
-    /// Raised with every start and every end, so that events for an earlier process are recognised.
+    /// Incremented at every start and every end of the process, so that events for an earlier
+    /// process are recognised.
     pub(crate) life: u32,
     pub(crate) paused_until: Duration,
     /// Its machine is overloaded until this time, so it answers late.
@@ -68,24 +69,24 @@ pub(crate) struct Process {
     /// The state that this node has applied.
     pub(crate) view: Arc<ClusterState>,
     pub(crate) catching_up: bool,
-    /// Its part in its settled cluster.
+    /// The `Member` with which the process takes part in its settled cluster.
     pub(crate) member: Option<Box<Member>>,
     /// When the member wants to continue. Wake-ups planned for other times are ignored.
     pub(crate) wakes_at: Option<Duration>,
-    /// Its questions for admission to its first cluster.
+    /// The client that requests admission to the process's first cluster.
     pub(crate) asking: Option<JoinClient>,
-    /// The term in which it believes to be the leader.
+    /// The term in which the process believes itself to be the leader.
     pub(crate) leads: Option<u64>,
     /// What the oracle knows of its decisions.
     pub(crate) leader_history: LeaderHistory,
-    /// The processes of which it has received a death notice.
+    /// The processes for which this process has received a death notice.
     pub(crate) notices: BTreeSet<(RaftId, Incarnation)>,
     /// The leader that it knows, with its term.
     pub(crate) follows: Option<(RaftId, u64)>,
     /// The newest confirmation of its leadership by a quorum: the term, and the start of the
     /// round.
     pub(crate) confirmed: Option<(u64, Instant)>,
-    /// The order of its hooks.
+    /// The state machine that orders the calls of the process's hooks.
     pub(crate) hooks: Option<Box<HookOrder>>,
     /// What its application knows of copies on other nodes.
     pub(crate) copies: Copies,
@@ -158,8 +159,8 @@ impl Process {
         spec
     }
 
-    /// Returns true if the application reports itself as down. Such a process has no tokens, whatever
-    /// its lease.
+    /// Returns true if the application reports itself as down. Such a process has no tokens,
+    /// whatever its lease.
     pub(crate) fn wants_down(&self) -> bool {
         self.report.health == Health::Down
     }
@@ -176,7 +177,7 @@ pub(crate) struct Clock {
 
 impl Clock {
     /// Returns the clock for the next process. It shows `start` at `now`, its wall clock is
-    /// `wall_ms` ahead, and the speed stays.
+    /// `wall_ms` ahead, and its speed is unchanged.
     pub(crate) const fn restarted(self, now: Duration, start: u64, wall_ms: u64) -> Self {
         Self {
             since: (now, start),

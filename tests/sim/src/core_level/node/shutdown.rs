@@ -1,7 +1,7 @@
 //! Graceful shutdown of processes, as the embedded node does it.
 //!
-//! `clusterkit_core::member::departure` decides the steps. The messages of a stopping process may get lost
-//! or arrive late. After the timeout the process exits in any case.
+//! `clusterkit_core::member::departure` decides the steps. The messages of a stopping process may
+//! get lost or arrive late. After the timeout the process exits in any case.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::core_level::world::agenda::{Answer, Event, Purpose, Slot, What};
 
 /// Timeout for the messages of a stopping process.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
-/// The part of it that is left when the process does not wait for its jobs any more.
+/// The part of `STOP_LIMIT` that is left when the process stops waiting for its jobs.
 const WORK_RESERVE: Duration = Duration::from_millis(500);
 /// Interval in which a stopping process checks whether it can continue.
 const LOOK_EVERY: Duration = Duration::from_millis(10);

@@ -1,6 +1,7 @@
 //! Proofs of death, as `clusterkit run` and a restarted node find them in the data directory.
 //!
-//! `clusterkit_core::lease::ProcessRecord` decides whether a lock proves anything. Notices use the simulated network.
+//! `clusterkit_core::lease::ProcessRecord` decides whether a lock proves anything. Notices use the
+//! simulated network.
 
 use clusterkit_core::id::{Epoch, Incarnation, RaftId};
 use clusterkit_core::lease::{DeathNotice, Farewell, ProcessRecord};
@@ -10,7 +11,7 @@ use crate::core_level::oracles::violation::Check;
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Slot, What};
 
-/// Number of process crashes in a thousand that a supervisor survives.
+/// The share of process crashes that a supervisor survives, in permille.
 const SUPERVISED_PERMILLE: u32 = 500;
 
 impl Disk {
@@ -22,17 +23,17 @@ impl Disk {
         }
     }
 
-    /// Puts the directory under a kernel with another boot id.
+    /// Simulates a reboot, which gives the directory's lock another boot id.
     pub(crate) fn reboot(&mut self) {
         self.lock.boot.push('+');
     }
 
-    /// Returns what the holder of this directory's lock can prove.
+    /// Returns the death notice that the holder of this directory's lock can prove, if any.
     fn proven_death(&self) -> Option<&DeathNotice> {
         self.record.as_ref()?.prove_death(&self.lock)
     }
 
-    /// Returns the farewell of the last process that has left one, or is proven dead.
+    /// Returns the farewell of the latest process that either saved a farewell or is proven dead.
     pub(crate) fn last_farewell(&self) -> Option<Farewell> {
         let dead = self.proven_death().map(|notice| Farewell {
             incarnation: notice.incarnation,
@@ -52,7 +53,8 @@ impl World {
         }
     }
 
-    /// Sends the notice on `disk` from the machine `from` to all other processes, if the lock proves it.
+    /// Sends the notice on `disk` from the machine `from` to all other processes, if the lock
+    /// proves it.
     pub(crate) fn report_death(&mut self, from: Slot, disk: &Disk) {
         let Some(notice) = disk.proven_death() else {
             return;

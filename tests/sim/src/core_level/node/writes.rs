@@ -18,7 +18,8 @@ use crate::core_level::world::agenda::{Event, Purpose, Slot};
 const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl World {
-    /// Lets a client write to a random partition, on every node that believes to be its primary.
+    /// Lets a client write to a random partition, on every node that believes itself to be the
+    /// partition's primary.
     pub(crate) fn write_somewhere(&mut self) -> Check {
         let every = self.settings.write_every;
         let next = self.rng.duration(every / 4..=every * 2);
@@ -74,7 +75,7 @@ impl World {
         }
         let truth = &mut self.app.truth[id.index()];
         if epoch < truth.lost_at {
-            // An outdated primary of a partition whose loss was reported.
+            // The writer is an outdated primary of a partition whose loss was reported.
             return Ok(());
         }
         truth.acknowledged |= bit;
@@ -118,7 +119,7 @@ impl World {
             let all = partition.members().chain(joining);
             return all.filter(|&node| view.is_live(node)).collect();
         }
-        // An earlier primary may have admitted the synced ones.
+        // An earlier primary may have admitted the joining nodes that are already synced.
         let synced = joining.filter(|joining| joining.synced);
         let mut needed: Vec<RaftId> = partition.in_sync().collect();
         needed.extend(synced.map(|joining| joining.node));
@@ -145,7 +146,7 @@ impl World {
         for &node in missing {
             let since = known.entry((id, node)).or_insert(now);
             if now - *since >= LAG_TIMEOUT {
-                // The report may get lost.
+                // The report may get lost, so repeat it after another timeout.
                 *since = now;
                 copies.push((id, epoch, node));
             }
@@ -164,7 +165,7 @@ impl World {
     }
 
     /// Sends a write from the primary `from` to `to`. Returns true if the primary receives the
-    /// confirmation.
+    /// acknowledgement.
     fn take(&mut self, from: Slot, to: Slot, id: PartitionId, epoch: Epoch, bit: u128) -> bool {
         let process = self.process(to);
         let known = process
@@ -219,8 +220,8 @@ impl World {
                 .and_then(|partition| partition.primary)
                 == me
         {
-            // It has already become the successor of a primary that was given up, and gets the writes from it after
-            // all.
+            // This node has already succeeded a primary that was given up, and now gets that
+            // primary's writes after all, so they are not lost.
             self.app.truth[id.index()].lost &= !writes;
         }
         if let (true, Some(me)) = (self.settings.admits, me) {

@@ -1,8 +1,8 @@
-//! The oracle for committed commands. It compares what the state says about replicas with the data on the simulated
-//! disks.
+//! The oracle for committed commands. It compares what the state says about replicas with the data
+//! on the simulated disks.
 //!
-//! It uses only what an application sees: published rows, events and the application's own data. `convergence` checks
-//! the final state of a run.
+//! It uses only what an application sees: published rows, events and the application's own data.
+//! `convergence` checks the final state of a run.
 
 mod handovers;
 mod reports;
@@ -28,7 +28,7 @@ use crate::core_level::world::World;
 
 /// From this number of nodes or partitions on, most steps check only a part of the state.
 const LARGE: usize = 100;
-/// In a large world, every step with a multiple of this number checks the whole state.
+/// In a large world, the whole state is checked once in this many steps.
 const WHOLE_EVERY: u64 = 64;
 
 impl World {
@@ -85,8 +85,8 @@ impl World {
         }
     }
 
-    /// Checks that a node that shut down gracefully is not evicted before the repair delay expires, and that its
-    /// shutdown does not count as an outage.
+    /// Checks that a node that shut down gracefully is not evicted before the repair delay expires,
+    /// and that its shutdown does not count as an outage.
     fn check_stopped(&mut self, step: &Step<'_>) -> Check {
         match step.command {
             Command::Goodbye { node, .. } => {
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// Checks the partitions that changed. Returns true if a published part of one changed.
+    /// Checks the partitions that changed. Returns true if a published part of any of them changed.
     fn check_partitions(
         &mut self,
         step: &Step<'_>,
@@ -138,8 +138,8 @@ impl World {
             let ownerships = self.oracle.ownerships.entry(id).or_default();
             ownerships.insert(new.epoch);
             if old.is_unplaced() && !new.is_unplaced() {
-                // No copy was left, so data that these nodes still have from earlier does not
-                // count.
+                // No replica was left, so any data that these nodes still have from earlier is
+                // discarded.
                 let homes = new.in_sync().filter_map(|node| self.home_of(node));
                 for home in homes.collect::<Vec<_>>() {
                     self.app.delete_copy(home, id);
@@ -247,8 +247,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a partition is lost only when no in-sync replica is left. From then on, the replica of the new
-    /// primary is authoritative.
+    /// Checks that a partition is lost only when no in-sync replica is left. From then on, the
+    /// replica of the new primary is authoritative.
     fn check_loss(&mut self, id: PartitionId, successor: Option<RaftId>, step: &Step<'_>) -> Check {
         if let Some(before) = step.before.partition(id) {
             let is_left = |&node: &RaftId| {
@@ -286,8 +286,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a partition which goes on with the writes `rest` drops none that a member with an intact disk had
-    /// acknowledged.
+    /// Checks that a partition which continues with the writes `rest` drops no acknowledged write
+    /// that a member with an intact disk still has.
     fn check_newest_survives(&self, id: PartitionId, rest: u128, step: &Step<'_>) -> Check {
         let Some(after) = step.after.partition(id) else {
             return Ok(());
@@ -556,8 +556,8 @@ fn is_published_change(old: &Partition, new: &Partition) -> bool {
         || joining(old) != joining(new)
 }
 
-/// Checks that an epoch of a partition never has two primaries and never returns, and that a
-/// move which keeps the primary keeps the epoch.
+/// Checks that an epoch of a partition never has two primaries, that the epoch never decreases, and
+/// that a move which keeps the primary keeps the epoch.
 fn check_fence(step: &Step<'_>, id: PartitionId, old: &Partition, new: &Partition) -> Check {
     ensure(new.epoch >= old.epoch, Checker::EpochsNeverReturn, || {
         format!("{id}: the epoch falls from {} to {}", old.epoch, new.epoch)
@@ -608,7 +608,8 @@ fn gives_up(command: &Command, node: RaftId, id: PartitionId) -> bool {
     copies.any(|&(partition, _, member)| (partition, member) == (id, node))
 }
 
-/// Checks that the number of live in-sync replicas falls only with commands about lost nodes or replicas.
+/// Checks that the number of live in-sync replicas falls only with commands about lost nodes or
+/// replicas.
 fn check_count(id: PartitionId, old: &Partition, new: &Partition, step: &Step<'_>) -> Check {
     let takes_away = matches!(
         step.command,

@@ -37,7 +37,7 @@ impl World {
                 return self.log.agree(true);
             }
         } else {
-            // Effects of a fault may show only after a lease.
+            // The effects of a fault may show only after a lease has expired.
             let last = self.log.last_change_at.max(self.quiet.begins);
             let silent = self.now >= last + SILENCE && self.log.is_idle();
             let stands = if silent {

@@ -18,7 +18,8 @@ use crate::core_level::node::parts::Seen;
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::Slot;
 
-/// Number of heartbeats whose times are kept for each node. A few can arrive between a decision and its proposal.
+/// Number of heartbeats whose times are kept for each node. A few can arrive between a decision and
+/// its proposal.
 const TIMES_KEPT: usize = 8;
 
 impl World {
@@ -36,7 +37,7 @@ impl World {
         let told_at = process.clock.monotonic(now);
         let leader_history = &mut process.leader_history;
         if report.health.health == clusterkit_core::health::Health::Down || is_straggler {
-            // Such a node does not count as heard and gets no lease.
+            // The leader does not count such a node as heard, and grants it no lease.
             leader_history.heard.remove(&report.node);
             leader_history.gone.insert(report.node, told_at);
             return;
@@ -56,7 +57,8 @@ impl World {
         }
     }
 
-    /// Checks a command that the leader `slot` proposes. Returns the nodes that it marks down for the first time.
+    /// Checks a command that the leader `slot` proposes. Returns the nodes that it marks down for
+    /// the first time.
     pub(crate) fn check_decision(
         &mut self,
         slot: Slot,
@@ -97,7 +99,8 @@ impl World {
         Ok(Vec::new())
     }
 
-    /// Checks that those of the `evicted` nodes that shut down gracefully have had their repair delay, or need none.
+    /// Checks that each of the `evicted` nodes that shut down gracefully has had its repair delay,
+    /// or needs none.
     pub(super) fn check_waited_for(
         &self,
         state: &ClusterState,
@@ -124,7 +127,8 @@ impl World {
         )
     }
 
-    /// Checks that a node is evicted within its repair delay only if another node can take one of its replicas.
+    /// Checks that a node is evicted within its repair delay only if another node can take one of
+    /// its replicas.
     fn check_early_eviction(&self, state: &ClusterState, evicted: &[RaftId]) -> Check {
         let checker = Checker::EarlyEvictionsHelp;
         if !self.trusts_clocks {
@@ -162,9 +166,10 @@ impl World {
         })
     }
 
-    /// Checks that a leader marks no node down that has sent a heartbeat within its lease, unless its process is dead.
+    /// Checks that a leader does not mark a node down that has sent a heartbeat within its lease,
+    /// unless the node's process is dead.
     fn check_marked_down(&mut self, slot: Slot, nodes: &[RaftId]) -> Result<Vec<RaftId>, Broken> {
-        // A node whose disk is gone has ended, whenever it reported last.
+        // A node whose disk is gone has ended, no matter when it sent its last heartbeat.
         let nodes = nodes.iter().copied();
         let nodes: Vec<RaftId> = nodes.filter(|&node| self.home_of(node).is_some()).collect();
         let dead = nodes.iter().copied();
@@ -174,7 +179,8 @@ impl World {
         let Some(member) = &process.member else {
             return Ok(Vec::new());
         };
-        // The process may have applied more since then.
+        // Use the state on which the member decided. The process may have applied more entries
+        // since then.
         let decided_at = member.decided_at();
         let known = member.decided_on();
         let leader_history = &mut process.leader_history;
@@ -211,8 +217,8 @@ impl World {
         Ok(fresh)
     }
 
-    /// Returns true if the leader `slot` has a death notice of the process that it knows for `node`, and that process
-    /// has really ended.
+    /// Returns true if the leader `slot` has a death notice of the process that it knows for
+    /// `node`, and that process has really ended.
     fn knows_death(&self, slot: Slot, node: RaftId) -> bool {
         let leader = self.process(slot);
         let member = leader.member.as_ref();
@@ -224,8 +230,9 @@ impl World {
         leader.notices.contains(&(node, known.incarnation)) && runs != Some(known.incarnation)
     }
 
-    /// Checks that a leader does not mark `node` down while a member that it hears has seen the
-    /// same process of the node recently. After the limit for silent nodes it may.
+    /// Checks that a leader does not mark `node` down while a member that it hears has recently
+    /// seen the same process of the node. The leader may do so once the node has been silent for
+    /// `seen_by_others_limit`.
     fn check_unseen(&self, slot: Slot, node: RaftId, decided_at: Instant) -> Check {
         let process = self.process(slot);
         let config = &self.settings.detector;
@@ -257,8 +264,8 @@ impl World {
         })
     }
 
-    /// Checks that, while too many nodes are down, the leader copies `partitions` only if they lack `min_in_sync`, or a
-    /// replica that no node would bring back.
+    /// Checks that, while too many nodes are down, the leader copies `partitions` only if each of
+    /// them is below `min_in_sync`, or lacks a replica that no returning node would bring back.
     pub(crate) fn check_protected(
         &self,
         slot: Slot,
@@ -325,8 +332,8 @@ impl World {
     }
 }
 
-/// Returns whether the down `nodes` may be evicted at once: each was told to leave, or has a new, empty node of its own
-/// to take its place.
+/// Returns whether the down `nodes` may be evicted at once. That is so if each of them was told to
+/// leave, or has a separate new, empty node to take its place.
 fn need_no_delay(state: &ClusterState, nodes: &[RaftId], is_new: impl Fn(&Node) -> bool) -> bool {
     let is_successor = |other: &&Arc<Node>| {
         let mut partitions = state.partitions().iter();
@@ -343,7 +350,8 @@ fn need_no_delay(state: &ClusterState, nodes: &[RaftId], is_new: impl Fn(&Node) 
     state.nodes().filter(is_successor).take(needed).count() == needed
 }
 
-/// Returns whether `node` can take replicas, and has joined during an outage or is receiving its first ones.
+/// Returns whether `node` can take replicas, and has either joined during an outage or is receiving
+/// its first replicas.
 fn is_new(state: &ClusterState, node: &Node) -> bool {
     let was_down = |other: &Arc<Node>| {
         other.status == NodeStatus::Down && other.status_since <= node.joined_at

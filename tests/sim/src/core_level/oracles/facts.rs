@@ -39,9 +39,10 @@ pub(crate) fn about(told: &[PartitionChanged], id: PartitionId) -> &[PartitionCh
 /// The state that the oracles keep between steps.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
-    /// The newest copy that each node was asked for and has not reported.
+    /// For each node and partition, the stage of the newest copy that the node was asked for and
+    /// has not reported.
     pub(crate) asked: BTreeMap<(RaftId, PartitionId), StageId>,
-    /// The last copy that each node has reported.
+    /// For each node and partition, the stage of the last copy that the node has reported.
     pub(crate) reported: BTreeMap<(RaftId, PartitionId), StageId>,
     /// Nodes that have joined, and whether they are up.
     pub(crate) up: BTreeMap<RaftId, bool>,
@@ -51,7 +52,8 @@ pub(crate) struct Oracle {
     pub(crate) plan_cancelled: bool,
     /// When nodes announced a graceful shutdown.
     pub(crate) stopped: BTreeMap<RaftId, Duration>,
-    /// When each outage began, by the node and the time that the state has for it.
+    /// When each outage began in virtual time, keyed by the node and the timestamp that the state
+    /// has for the outage.
     pub(crate) marked_down: BTreeMap<(RaftId, UnixMillis), Duration>,
     /// The epochs of all ownerships of each partition.
     pub(crate) ownerships: BTreeMap<PartitionId, BTreeSet<Epoch>>,
@@ -101,8 +103,8 @@ impl Oracle {
                 continue;
             }
             let asked = self.asked.remove(&(*node, *id));
-            // A joining node that has reported stays requested in the state, so its report may come
-            // twice.
+            // The state keeps the request for a joining node even after the node has reported, so
+            // its report may come twice.
             ensure(
                 asked.is_none_or(|asked| asked == *stage),
                 Checker::LateAnswersAreRefused,

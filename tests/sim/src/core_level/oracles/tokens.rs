@@ -1,9 +1,11 @@
 //! Checks ownership tokens.
 //!
-//! The invariant: two processes never hold a live token of one partition at the same time, if all clocks stay within
-//! the drift margin. This includes a stalled process, whose token stays live until its lease expires.
+//! The invariant: two processes never hold a live token of one partition at the same time, if all
+//! clocks stay within the drift margin. This includes a stalled process, whose token stays live
+//! until its lease expires.
 //!
-//! This oracle inspects the leases at one instant. [`clusterkit_sim::check::owners`] compares recorded intervals instead.
+//! This oracle inspects the leases at one instant. [`clusterkit_sim::check::owners`] compares
+//! recorded intervals instead.
 
 use clusterkit_core::id::PartitionId;
 use clusterkit_sim::internal::Cause;
@@ -35,7 +37,7 @@ impl World {
     }
 
     /// Checks that no two processes hold a token of one partition. Only a process with an old view
-    /// can hold a wrong one.
+    /// can hold a wrong token.
     pub(crate) fn check_tokens(&self) -> Check {
         if !self.trusts_clocks {
             Checker::OneTokenAPartition.skip(Cause::Drift);

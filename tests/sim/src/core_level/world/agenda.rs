@@ -39,7 +39,7 @@ pub(crate) enum Event {
     },
     /// The machine with the copied data directory of this slot is lost for good.
     CopyEnds(Slot),
-    /// A proposal reaches the end of the log.
+    /// A proposal is appended to the log.
     Append(u64),
     /// An election takes place, if a node can win it.
     Elect {
@@ -60,7 +60,7 @@ pub(crate) enum Event {
         most: Duration,
         until: Duration,
     },
-    /// The operator takes this change back, unless it is no longer in force.
+    /// The operator reverts this change, unless it is no longer in force.
     Lift(Standing),
     /// The operator who cancelled a plan asks for a new one.
     MakeUp,
@@ -73,7 +73,7 @@ pub(crate) enum Event {
 /// Something that happens to one process.
 #[derive(Debug)]
 pub(crate) enum What {
-    /// The member continues at the time for which it asked.
+    /// The member wakes up at the time that it requested.
     Wake,
     /// Something reaches the member.
     Input(Box<Input>),
@@ -81,7 +81,7 @@ pub(crate) enum What {
     Request(Box<Question>),
     /// The response to a process that asks for admission to its first cluster.
     Admission(Box<Result<JoinReply, NoReply>>),
-    /// The death notice of this process of a member arrives.
+    /// The death notice for the given process of a member arrives.
     Death(RaftId, Incarnation),
     /// This member has refused a connection of the process.
     Refused(RaftId),
@@ -91,7 +91,7 @@ pub(crate) enum What {
     Deposed { term: u64 },
     /// The process applies committed entries.
     CatchUp,
-    /// The process looks for its cluster, or answers a question about itself.
+    /// The process looks for its cluster, or responds to the greeting of another process.
     Talk(Talk),
     /// A proposal of the process has a result.
     Answer { purpose: Purpose, result: Answer },
@@ -99,7 +99,7 @@ pub(crate) enum What {
     HookEnds(HookCall),
     /// A job of the application ends.
     JobEnds(Ownership),
-    /// The hooks continue at the time for which they asked.
+    /// The hooks wake up at the time that they requested.
     Hooks,
     /// The process takes the next step of its shutdown.
     Stop,
@@ -129,7 +129,7 @@ pub(crate) enum Answer {
     Unknown,
 }
 
-/// A request to a process that has no response yet.
+/// A request to a process, to which that process has not responded yet.
 #[derive(Debug)]
 pub(crate) struct Question {
     pub(crate) from: Slot,
@@ -147,7 +147,8 @@ pub(crate) struct HookCall {
     pub(crate) answer: HookAck,
 }
 
-/// A process that searches: the process of a slot, or its twin on a copied data directory.
+/// A process that searches for its cluster: the process of a slot, or its twin on a copied data
+/// directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Asker {
     pub(crate) slot: Slot,
@@ -164,9 +165,10 @@ impl From<Slot> for Asker {
 /// An event in the search of one process.
 #[derive(Debug)]
 pub(crate) enum Talk {
-    /// The process starts another round of questions.
+    /// The process starts another round of greetings.
     Ask,
-    /// Another process asks it for a greeting, at `address`.
+    /// Another process, which has called it at `address`, sends its greeting and requests one in
+    /// return.
     Question {
         from: Asker,
         round: u64,
@@ -185,10 +187,12 @@ pub(crate) enum Talk {
     Decide { round: u64 },
 }
 
-/// Events in the order of their times. Events at the same time keep the order of planning.
+/// Events in the order of their times. Events with the same time keep the order in which they were
+/// scheduled.
 #[derive(Debug, Default)]
 pub(crate) struct Agenda {
-    /// Time in nanoseconds, number in the order of planning, and index in `slots`.
+    /// Each entry has the time in nanoseconds, a sequence number in the order of scheduling, and
+    /// the index in `slots`.
     heap: BinaryHeap<Reverse<(u64, u64, u32)>>,
     slots: Vec<Option<Event>>,
     free: Vec<u32>,

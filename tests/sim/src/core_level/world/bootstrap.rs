@@ -1,9 +1,11 @@
-//! Bootstrap: clusters that are not settled yet, and how one of them becomes the cluster of the run.
+//! Bootstrap: clusters that are not settled yet, and how one of them becomes the cluster of the
+//! run.
 //!
-//! Until a cluster is settled, no application has seen it and no partition is placed: its log only lists its members.
-//! [`Founded`] stores that log. When a member considers the cluster settled, these entries become the start of the log
-//! of the run. `clusterkit_core::member` decides which node bootstraps a cluster, which nodes its leader admits, and
-//! when it is settled. The checks here verify that there is never a second cluster.
+//! Until a cluster is settled, no application has seen it and no partition is placed: its log only
+//! lists its members. [`Founded`] stores that log. When a member considers the cluster settled,
+//! these entries become the start of the log of the run. `clusterkit_core::member` decides which
+//! node bootstraps a cluster, which nodes its leader admits, and when it is settled. The checks
+//! here verify that there is never a second cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,8 +100,8 @@ impl World {
         )
     }
 
-    /// Lets the founder of `cluster`, which is not settled yet, answer a node that asks for admission. The founder
-    /// answers only if it can be reached.
+    /// Lets the founder of `cluster`, which is not settled yet, answer a node that asks for
+    /// admission. The founder answers only if it can be reached.
     pub(crate) fn ask_founder(&mut self, question: Question, cluster: ClusterId) {
         let mut processes = self.processes.iter();
         let founder = processes.find(|process| {
@@ -133,8 +135,8 @@ impl World {
         self.founded.insert(cluster, founded);
     }
 
-    /// Carries out what the leader of a cluster that is not settled yet asks for. Its log takes every command at
-    /// once.
+    /// Carries out the decisions of the leader of a cluster that is not settled yet. The log of
+    /// such a cluster commits every command at once.
     fn admit_to_founded(&mut self, slot: Slot, founded: &mut Founded, leader: &mut Member) {
         let time = self.time_of(slot);
         loop {
@@ -146,7 +148,7 @@ impl World {
                         _ => None,
                     };
                     if let (Some(Refusal::Token), Some(keys)) = (refusal, &mut self.keys) {
-                        // The operator makes another token.
+                        // The operator creates another token.
                         let _ = founded.append(keys.renew(&founded.state, time.wall));
                     }
                     self.answer(slot, id, &body);
@@ -212,8 +214,9 @@ impl World {
                 let founded = self.founded.get(&cluster);
                 let missed_seeds =
                     self.missed_seeds || founded.is_some_and(|founded| founded.missed_seeds);
-                // So few members can be left that their silence looks like that of nodes that never formed a cluster,
-                // unless one of them has told of it.
+                // So few members of the first cluster may be left that a founder cannot tell their
+                // silence from that of nodes that never formed a cluster, unless the founder or one
+                // of its backers has heard from a member.
                 let disks = || self.processes.iter().map(|process| process.disk.id);
                 let left = self.log.state.nodes();
                 let left = left.filter(|node| disks().any(|disk| disk == node.disk));
@@ -236,7 +239,7 @@ impl World {
         self.missed_seeds = founded.as_ref().is_some_and(|founded| founded.missed_seeds);
         self.log.term = founded.as_ref().map_or(1, |founded| founded.term.max(1));
         for command in founded.map(|founded| founded.entries).unwrap_or_default() {
-            // The entries have the same result as before.
+            // Each entry has the same result as it had in the log of the unsettled cluster.
             let _ = self.commit(&command)?;
         }
         self.call_election();
@@ -250,8 +253,8 @@ impl World {
         Ok(true)
     }
 
-    /// Simulates an operator who finds that `slot` formed a second cluster. Without a number of
-    /// expected nodes, a node that reaches no seed does that. The node restarts with an empty
+    /// Simulates an operator who finds that `slot` formed a second cluster. A node forms one if it
+    /// reaches no seed and the number of expected nodes is not set. The node restarts with an empty
     /// directory and may not form a cluster.
     fn give_up_stray(&mut self, slot: Slot) {
         self.trace

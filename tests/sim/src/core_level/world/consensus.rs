@@ -121,7 +121,7 @@ impl World {
         self.accept(proposal, Duration::ZERO);
     }
 
-    /// Stores a proposal that reaches the leader after `way`.
+    /// Stores a proposal, which reaches the leader after the delay `way`.
     fn accept(&mut self, mut proposal: Proposal, mut way: Duration) {
         if self.log.is_external {
             let Some(delay) = self.send_to_log(&mut proposal) else {
@@ -201,8 +201,8 @@ impl World {
         Ok(())
     }
 
-    /// Ends the decisions of the previous leader that are not committed. The new leader either has
-    /// a decision in its log and commits it first, or the decision is lost for good.
+    /// Resolves the uncommitted decisions of the previous leader. The new leader either has a
+    /// decision in its log and commits it first, or the decision is lost for good.
     fn inherit(&mut self) -> Check {
         let decided = self
             .log
@@ -221,8 +221,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the leader did not decide to mark a node down which other members reach, or while no quorum
-    /// confirmed the leader. The log may take the decision later, when the leader has its connections back.
+    /// Checks that the leader did not decide to mark down a node that other members reach, and did
+    /// not decide to mark a node down while no quorum confirmed its leadership. The log may commit
+    /// the decision later, when the leader has its connections back.
     fn check_removal(&self, proposal: &Proposal) -> Check {
         let (Command::MarkDown { nodes, .. }, Some(leader)) = (&proposal.command, self.log.leader)
         else {
@@ -232,7 +233,8 @@ impl World {
         let timing = self.settings.detector.lease_timing();
         let stable_since = now.saturating_sub(FaultSchedule::stable_for(timing));
         let place = |slot: Slot| (slot, self.process(slot).zone);
-        // A node that has no vote any more, or restarts, may have confirmed the leader until then.
+        // A node that has lost its vote or is restarting may have confirmed the leader until that
+        // happened.
         let others = self.processes.iter().map(|process| process.slot);
         let others = others.filter(|&slot| slot != leader && !proposal.is_sole_voter);
         let others = others.map(place);
@@ -246,7 +248,7 @@ impl World {
                 continue;
             };
             let process = self.process(home);
-            // A deposed leader that does not know that yet sends its heartbeats to itself.
+            // A leader that does not know yet that it was deposed sends its heartbeats to itself.
             let reports = process.running && process.leads.is_none();
             let is_member = reports && process.phase == Phase::Member;
             if !is_member || process.member_since > stable_since {
@@ -254,7 +256,8 @@ impl World {
             }
             let from = place(leader);
             let to = place(home);
-            // Without an external log, a node does not learn to which leader its heartbeats must go.
+            // A node that cannot reach the external log does not learn to which leader its
+            // heartbeats must go.
             if self.log.is_external && !self.faults.reaches(to, LOG, stable_since, now) {
                 continue;
             }
@@ -389,7 +392,7 @@ impl World {
         Ok(outcome)
     }
 
-    /// Plans a catch-up for every member that is behind and can be reached.
+    /// Schedules a catch-up for every member that is behind and can be reached.
     pub(crate) fn spread(&mut self) {
         for slot in 1..=self.processes.len() {
             let slot = Slot::try_from(slot).unwrap_or(Slot::MAX);
@@ -455,8 +458,8 @@ impl World {
         Ok(())
     }
 
-    /// Finds the nodes with a vote: live members whose disks still exist and have the log. If there are none, all
-    /// members whose disks have it.
+    /// Determines the voters: the live members whose disks still exist and have the log. If there
+    /// are none, the voters are all members whose disks have the log.
     pub(crate) fn count_voters(&mut self) {
         let of = |test: &dyn Fn(NodeStatus) -> bool| -> Vec<Slot> {
             let nodes = self.log.state.nodes().filter(|node| test(node.status));
@@ -494,7 +497,7 @@ impl World {
         with.count() * 2 > voters.len()
     }
 
-    /// Plans that the leader steps down, if it cannot reach a quorum any more.
+    /// Schedules the leader's step-down, if it cannot reach a quorum any more.
     pub(crate) fn doubt_leader(&mut self) {
         let Some(leader) = self.log.leader else {
             return;
@@ -503,7 +506,7 @@ impl World {
             let term = self.log.term;
             let patience =
                 CHECK_QUORUM_TIMEOUT + self.log.rng.duration(Duration::ZERO..=CHECK_QUORUM_TIMEOUT);
-            // An external log is asked for a new term after a few missed renewals.
+            // With an external log, a member claims a new term after only a few missed renewals.
             let patience = patience / if self.log.is_external { 3 } else { 1 };
             self.agenda
                 .plan(self.now + patience, Event::StepDown { term });
@@ -542,7 +545,8 @@ impl World {
     }
 
     pub(crate) fn call_election(&mut self) {
-        // A leadership that is handed over changes at once, a lost one after a while.
+        // After a leadership transfer, the next leader is elected at once. After the loss of a
+        // leader, the election takes a while.
         let quick = self.log.rng.chance(400);
         let (least, most) = if quick { (5, 50) } else { (150, 900) };
         let wait = Duration::from_millis(least)..=Duration::from_millis(most);

@@ -1,10 +1,12 @@
 //! An idealised external log, such as etcd: what differs from the Raft log of `consensus`.
 //!
-//! Every process reads and writes the log itself, over a link that fails independently of those to its peers. The log
-//! confirms a leader without any peer, and any member can lead, also one that is marked down.
+//! Every process reads and writes the log itself, over a link that fails independently of the links
+//! to its peers. The log confirms a leader without any peer, and any member can lead, even one that
+//! is marked down.
 //!
-//! The model allows more than the etcd engine does: a leader that reaches only the log stays the leader, and its
-//! proposals may overtake each other. Nodes still start as they do on Raft, and the log never loses an entry.
+//! The model allows more than the etcd engine does: a leader that reaches only the log stays the
+//! leader, and its proposals may overtake each other. Nodes still start as they do on Raft, and the
+//! log never loses an entry.
 
 use std::time::Duration;
 
@@ -41,7 +43,8 @@ impl World {
             })
     }
 
-    /// Returns true if a node that has `applied` the external log so far lacks an entry that is older than a lease.
+    /// Returns true if a node that has applied the external log up to the index `applied` lacks an
+    /// entry that is older than a lease.
     pub(crate) fn is_straggler(&self, applied: LogIndex) -> bool {
         let lacked = self.log.committed_at.get(&LogIndex(applied.0 + 1));
         lacked.is_some_and(|&at| at + self.settings.detector.lease < self.now)
@@ -63,7 +66,8 @@ impl World {
         let purpose = std::mem::replace(&mut proposal.purpose, Purpose::None);
         let rng = &mut self.log.rng;
         let late = rng.duration(Duration::ZERO..=PROPOSAL_TIMEOUT * 3);
-        // The connection is refused, or the request is lost, or it may arrive after the proposer has given up.
+        // The connection is refused, or the request is lost, or it may arrive after the proposer
+        // has given up.
         let (result, after, delay) = match rng.below(3) {
             0 => (Answer::NoLeader, RETRY_AFTER, None),
             1 => (Answer::Unknown, PROPOSAL_TIMEOUT, None),

@@ -1,6 +1,6 @@
 //! A secured cluster: nodes join with tokens that the operator makes, each for a few nodes.
 //!
-//! The full level has real keys and certificates.
+//! This level uses placeholders. The simulator's full level has real keys and certificates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ impl Keys {
         1 + number % USES_MAX
     }
 
-    /// Returns the command that makes the newest token known. It may be repeated.
+    /// Returns the command that adds the newest token to the cluster. The command may be repeated.
     fn command(&self, at: UnixMillis) -> Command {
         let token = TokenRecord {
             id: self.token(),
@@ -72,7 +72,8 @@ impl Keys {
         Command::AddToken { token, at, by }
     }
 
-    /// Makes another token if `state` has the newest one as used up. Returns the command that the operator sends.
+    /// Creates another token if `state` shows that the newest one is used up. Returns the command
+    /// that the operator sends.
     pub(crate) fn renew(&mut self, state: &ClusterState, at: UnixMillis) -> Command {
         let known = state.security().token(&self.token());
         if known.is_some_and(|token| token.flaw(at).is_some()) {
@@ -81,7 +82,7 @@ impl Keys {
         self.command(at)
     }
 
-    /// Checks that the token of a node that has just joined allowed it.
+    /// Checks that the token of a node that has just joined was not used up before.
     pub(crate) fn check(&mut self, node: &NodeSpec, applied: &Applied) -> Check {
         let is_new = applied.node.is_some_and(|id| id.0 == applied.index.0);
         let Some(token) = node.token.filter(|_| is_new) else {
@@ -98,7 +99,8 @@ impl Keys {
 }
 
 impl World {
-    /// Lets the operator of a secured cluster make another token, after a node was refused with the current one.
+    /// Lets the operator of a secured cluster make another token, after a node was refused with the
+    /// current one.
     pub(crate) fn make_token(&mut self) {
         // Until the cluster is settled, its leader alone can write to the log.
         let Some(through) = self.any_member().or(self.log.leader) else {

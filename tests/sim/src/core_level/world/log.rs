@@ -25,11 +25,13 @@ pub(crate) struct Proposal {
     pub(crate) term: u64,
     /// When the proposer decided the command, if it did so as the leader of `term`.
     pub(crate) decided_at: Option<Duration>,
-    /// Whether the proposer was the only node with a vote. Then no other node has to confirm it as the leader.
+    /// Whether the proposer was the only node with a vote. Then no other node has to confirm it as
+    /// the leader.
     pub(crate) is_sole_voter: bool,
-    /// The nodes that it marks down again, because an external log left the first outcome unknown.
+    /// The nodes that the command marks down again, because an external log left the outcome of the
+    /// first attempt unknown.
     pub(crate) repeats: Vec<RaftId>,
-    /// How often no leader could append it.
+    /// The number of attempts in which no leader could append the command.
     pub(crate) tries: u32,
 }
 
@@ -60,13 +62,13 @@ pub(crate) struct Log {
     pub(crate) second: ClusterState,
     pub(crate) ahead: VecDeque<(LogIndex, Command, Result<Applied, Rejected>)>,
     pub(crate) catch_ups: u32,
-    /// Slots of the nodes with a vote. With an external log, those of all members.
+    /// The slots of the voters. With an external log, the slots of all members.
     pub(crate) voters: Vec<Slot>,
     /// Whether the log is external: see `external_log`.
     pub(crate) is_external: bool,
-    /// An external log responds to nobody before this time.
+    /// An external log responds to no request before this time.
     pub(crate) paused_until: Duration,
-    /// The situations of leaders that are in the trace, each with its term.
+    /// The situations of leaders that have already been written to the trace, each with its term.
     pub(crate) situations: BTreeSet<(u64, &'static str)>,
 }
 
@@ -138,7 +140,8 @@ impl Log {
 pub(crate) struct Founded {
     pub(crate) state: Arc<ClusterState>,
     pub(crate) entries: Vec<Command>,
-    /// The process that leads it, with its part. Each process of the founder leads in a term of its own.
+    /// The `life` of the process that leads the cluster, and that process's `Member`. Each process
+    /// of the founder leads in a term of its own.
     pub(crate) leader: Option<(u32, Box<Member>)>,
     pub(crate) term: u64,
     /// Whether the founder had waited so long for a seed that it considered the seed absent.

@@ -42,8 +42,8 @@ pub(crate) struct Settings {
     pub(crate) expected: usize,
     /// Shape of the seed lists.
     pub(crate) seeds: SeedLists,
-    /// Whether primaries admit copies and report nodes that they do not reach. Otherwise a write needs all live
-    /// members and all joining nodes.
+    /// Whether primaries admit copies and report nodes that they do not reach. Otherwise a write
+    /// needs all live members and all joining nodes.
     pub(crate) admits: bool,
     /// Whether the application declares that it takes no writes below `min_in_sync`.
     pub(crate) enforces: bool,
@@ -75,7 +75,8 @@ pub(crate) struct World {
     pub(crate) founded: BTreeMap<ClusterId, Founded>,
     /// Whether the founder of the cluster of the run considered a seed absent.
     pub(crate) missed_seeds: bool,
-    /// Requests to members that have no response yet, and their number so far.
+    /// The requests to members that have no response yet. The next field counts all requests so
+    /// far.
     pub(crate) questions: BTreeMap<RequestId, Question>,
     pub(crate) requests: u64,
     /// The processes by slot, which counts from 1.
@@ -84,14 +85,15 @@ pub(crate) struct World {
     pub(crate) oracle: Oracle,
     pub(crate) faults: FaultSchedule,
     pub(crate) quiet: Quiet,
-    /// Whether every clock stays within the margin, so that tokens must never overlap.
+    /// Whether every clock stays within the drift margin, so that ownership tokens must never
+    /// overlap.
     pub(crate) trusts_clocks: bool,
     pub(crate) rng: Rng,
     pub(crate) hooks_rng: Rng,
     pub(crate) jobs_rng: Rng,
     /// Randomness for seeds and for the formation of clusters.
     pub(crate) seeds_rng: Rng,
-    /// Number of rounds of questions so far.
+    /// The number of discovery rounds so far.
     pub(crate) rounds: u64,
     /// Number of addresses given out after the first one of each node.
     pub(crate) moves: u32,
@@ -222,7 +224,7 @@ impl World {
         &mut self.processes[slot as usize - 1]
     }
 
-    /// Plans `what` for the current process of `slot`, `after` from now.
+    /// Schedules `what` for the current process of `slot`, with the delay `after`.
     pub(crate) fn plan(&mut self, slot: Slot, after: Duration, what: What) {
         let life = self.process(slot).life;
         let event = Event::Process { slot, life, what };
@@ -262,8 +264,8 @@ impl World {
         knows.then_some(home)
     }
 
-    /// Returns true if `slot` accepts writes to `partition` as its primary, by its own view. It
-    /// needs no token, because acknowledged writes must be safe without one, too.
+    /// Returns true if `slot` accepts writes to `partition` as its primary, by its own view. The
+    /// node needs no ownership token, because acknowledged writes must be safe without one, too.
     pub(crate) fn may_write(&self, slot: Slot, partition: PartitionId) -> bool {
         let process = self.process(slot);
         process.phase == Phase::Member

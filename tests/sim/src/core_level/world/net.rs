@@ -47,7 +47,8 @@ impl Net {
             })
     }
 
-    /// Returns the delays with which a message arrives: never, once or twice.
+    /// Returns the delays of a message and of its duplicate. A message arrives never, once or
+    /// twice.
     pub(crate) fn deliver(&mut self) -> (Option<Duration>, Option<Duration>) {
         let mut rng = std::mem::replace(&mut self.rng, Rng::new(0));
         let delivered = self.deliver_by(&mut rng);

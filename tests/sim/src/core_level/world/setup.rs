@@ -37,7 +37,7 @@ const DUELS_PERMILLE: u32 = 300;
 /// Number of runs in a thousand with a secured cluster.
 const SECURED_PERMILLE: u32 = 200;
 
-/// From this number of nodes on, most nodes start later, by `LATE`.
+/// With at least this many nodes, the start of most nodes is delayed by `LATE`.
 const MANY: Slot = 100;
 const LATE: Duration = Duration::from_secs(5);
 
@@ -46,7 +46,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// Number of faults per virtual hour, if hours were requested.
 const FAULTS_AN_HOUR: u32 = 24;
 
-/// Usual limit, in leases, for a node that only the leader does not hear.
+/// The usual `seen_by_others_limit`, in leases. It applies to a node that the other nodes hear but
+/// the leader does not.
 const VOUCHED_LEASES: u32 = 21;
 
 /// Faults that only the full level supports.
@@ -100,7 +101,7 @@ pub(crate) fn build(seed: u64, options: &RunOptions, has_external_log: bool) -> 
     settings.detector.seen_by_others_limit = settings.detector.lease * vouched_leases;
     let mut events = root.split("events");
     if events.chance(300) {
-        // So few that a single command emits more events than are kept.
+        // The cluster keeps so few events that a single command emits more than are kept.
         settings.config.events_kept = [1, 4, 16, 64][events.index(4)];
     }
     settings.enforces = root.split("minimum").chance(500);
@@ -206,8 +207,9 @@ pub(crate) fn build(seed: u64, options: &RunOptions, has_external_log: bool) -> 
     world
 }
 
-/// Returns the longest pause before a copy that was cancelled at its deadline is tried again. The
-/// pause doubles each time, so it is not longer than the time for which deadlines were short.
+/// Returns the longest backoff before a copy that was cancelled at its deadline is retried. The
+/// backoff doubles each time, so it is not longer than the time for which faults shortened the
+/// deadlines.
 fn retried_for(faults: &FaultSchedule) -> Duration {
     let short = |fault: &ScheduledFault| match fault.fault {
         Fault::Deadline { lasts, .. } => lasts,
@@ -274,7 +276,7 @@ fn draw_settings(rng: &mut Rng, nodes: Slot) -> Settings {
         config,
         detector,
         pulse: lease / 4,
-        // A smaller number than that of the nodes would allow a second cluster.
+        // Expecting fewer nodes than there are would allow a second cluster.
         expected: if rng.chance(500) && nodes < MANY {
             nodes as usize
         } else {
@@ -311,7 +313,8 @@ fn sharpen(settings: &mut Settings, rng: &mut Rng) {
     settings.hooks_fail_permille = 0;
 }
 
-/// Uses the lease and heartbeat intervals of a wide-area cluster, and rare client writes, because hours are simulated.
+/// Uses the lease and heartbeat intervals of a wide-area cluster, and rare client writes, because
+/// hours are simulated.
 fn slow_down(settings: &mut Settings, rng: &mut Rng) {
     let timing = LeaseTiming::WAN;
     settings.detector.lease = timing.lease;

@@ -1,6 +1,8 @@
-//! The messages of etcd's v3 API that the model serves. Names and tags are those of etcd's `rpc.proto` and `kv.proto`.
+//! The messages of etcd's v3 API that the model serves. Names and tags are those of etcd's
+//! `rpc.proto` and `kv.proto`.
 //!
-//! They are declared apart from those of `clusterkit-etcd`, so that the two do not share a mistake.
+//! They are declared separately from the messages of `clusterkit-etcd`, so that the model and the
+//! engine do not share a mistake.
 
 use bytes::Bytes;
 use prost::Message;
@@ -59,7 +61,7 @@ pub(super) const SORT_BY_MOD: i32 = 3;
 /// The watch filter that leaves deletes out.
 pub(super) const NO_DELETE: i32 = 1;
 
-/// Has one of its fields.
+/// One operation of a transaction. Exactly one of the fields is set.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct RequestOp {
     #[prost(message, optional, tag = "1")]
@@ -114,7 +116,7 @@ pub(super) struct TxnResponse {
     pub(super) responses: Vec<ResponseOp>,
 }
 
-/// Has one of its fields, or none for a put.
+/// The response to one operation. One of the fields is set, or none for a put.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ResponseOp {
     #[prost(message, optional, tag = "1")]
@@ -169,7 +171,7 @@ pub(super) struct WatchResponse {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Event {
-    /// After a delete, its version is 0.
+    /// The changed key. After a delete, its version is 0.
     #[prost(message, optional, tag = "2")]
     pub(super) kv: Option<KeyValue>,
 }

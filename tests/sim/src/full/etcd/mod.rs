@@ -1,7 +1,9 @@
-//! A model of etcd on a machine of its own, for runs in which the nodes use the engine of `clusterkit-etcd`.
+//! A model of etcd on a machine of its own, for runs in which the nodes use the engine of
+//! `clusterkit-etcd`.
 //!
-//! `store` and `server` are the model, which `tests` compares with a real etcd, and `site` is its machine. `schedule`
-//! draws its faults, `faults` injects them, and `operator` does what the manual asks of an operator.
+//! `store` and `server` are the model, which `tests` compares with a real etcd, and `site` is its
+//! machine. `schedule` draws its faults, `faults` injects them, and `operator` does what the manual
+//! asks of an operator.
 
 mod faults;
 mod messages;

@@ -7,7 +7,8 @@ use clusterkit_sim::internal::Surroundings;
 use super::site::Site;
 
 impl Site {
-    /// Does what `clusterkit recover` does, once all nodes run. A node that has not halted refuses it.
+    /// Does what `clusterkit recover` does, once all nodes run. A node that has not halted refuses
+    /// the request.
     pub(super) fn order_recovery(&mut self, world: &Surroundings) {
         self.awaits_recovery
             .take_if(|generation| Some(*generation) < world.generation);
@@ -25,7 +26,7 @@ impl Site {
             let http = HttpClient::over(network, ClientLimits::default());
             let request =
                 HttpRequest::post("/v1/recovery").json_body(&RecoveryRequest::new(Vec::new()));
-            // The next look repeats it.
+            // If the request fails, the next call of this method repeats it.
             drop(http.send(&address, request).await);
         });
     }

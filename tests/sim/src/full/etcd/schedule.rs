@@ -1,4 +1,5 @@
-//! Draws the faults of a run on etcd. In a schedule, etcd is node 0: `faults.rs` lists what its faults mean.
+//! Draws the faults of a run on etcd. In a schedule, etcd is node 0: `faults.rs` lists what its
+//! faults mean.
 
 use std::time::Duration;
 
@@ -6,7 +7,8 @@ use clusterkit_core::lease::LeaseTiming;
 use clusterkit_sim::internal::{FAULTS_BEGIN, LOG, LONG, crash, millis};
 use clusterkit_sim::{Fault, FaultSchedule, Rng, ScheduledFault, Side};
 
-/// Returns the faults of a run with `nodes` nodes: a scene of its own, or `drawn` with faults of etcd among them.
+/// Returns the faults of a run with `nodes` nodes: either a scripted schedule, or `drawn` with
+/// faults of etcd added.
 pub(in crate::full) fn draw_faults(
     rng: &mut Rng,
     nodes: u32,
@@ -25,7 +27,8 @@ pub(in crate::full) fn draw_faults(
             let lasts = millis(rng, 2_000, 9_000);
             vec![(at, Fault::WrongVolume { nodes, lasts })]
         }
-        // The backup lacks a failover. etcd stays down for longer than a lease, as the manual says.
+        // The backup is taken before a failover. etcd stays down for longer than a lease, as the
+        // manual says.
         2 => {
             let age = millis(rng, 2_500, 3_000);
             let lasts = millis(rng, 300, 1_500);
@@ -49,7 +52,8 @@ pub(in crate::full) fn draw_faults(
                 },
             )]
         }
-        // The cluster must serve in spite of these.
+        // The cluster must keep serving in spite of these long faults, so no fault of etcd is
+        // added.
         _ if drawn
             .faults()
             .iter()
@@ -75,7 +79,8 @@ pub(in crate::full) fn draw_faults(
     FaultSchedule::new(faults.collect())
 }
 
-/// Returns whether `faults` need a recovery. The operator has no token for that, so such a cluster is not secured.
+/// Returns whether `faults` need a recovery. The operator has no token for a recovery, so the
+/// cluster of such a run is not secured.
 pub(in crate::full) fn needs_recovery(faults: &FaultSchedule) -> bool {
     faults.faults().iter().any(|scheduled| {
         matches!(

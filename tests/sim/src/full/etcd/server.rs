@@ -1,4 +1,5 @@
-//! [`Server`]: a [`Store`] behind etcd's gRPC calls `Txn` and `Watch`, with the ways in which these fail.
+//! [`Server`]: a [`Store`] behind etcd's gRPC calls `Txn` and `Watch`, with the ways in which these
+//! fail.
 
 use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,7 +34,7 @@ pub(super) struct Server {
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) store: Store,
-    /// Whether it has raised the alarm `NOSPACE`.
+    /// Whether etcd has raised the alarm `NOSPACE`.
     pub(super) is_full: bool,
     pub(super) is_leaderless: bool,
     /// How many transactions in a thousand time out. They are committed at once, later, or never.
@@ -103,7 +104,7 @@ impl Server {
             }
         });
         let mut builder = Builder::new(TokioExecutor::new());
-        // The real time would change the size of responses.
+        // A `date` header with the real time would change the size of responses.
         builder.auto_date_header(false);
         // The client sees how the connection has ended.
         let _ = builder
@@ -196,7 +197,7 @@ impl StreamingService<WatchRequest> for Server {
                         if response.canceled || !response.events.is_empty() {
                             return Ok(Some((response, (watching, from))));
                         }
-                        // The server has the sender.
+                        // This cannot fail, because the server holds the sender.
                         let _ = changed.changed().await;
                     }
                 });

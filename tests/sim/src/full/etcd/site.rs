@@ -1,4 +1,5 @@
-//! [`Site`]: the machine of etcd, and which server its one address leads to. `faults.rs` disturbs it.
+//! [`Site`]: the machine on which etcd runs, and the server to which its only address leads.
+//! `faults.rs` injects its faults.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,7 +24,7 @@ pub(super) const PORT: u16 = 2_379;
 /// How many transactions in a thousand time out while etcd is `late`.
 const TIMEOUTS_PERMILLE: u32 = 300;
 
-/// Gives `options` this etcd as their control plane, over `network`.
+/// Sets the simulated etcd as the control plane in `options`. The node reaches it over `network`.
 pub(super) fn configure(options: Options, network: Arc<dyn Network>) -> Options {
     let etcd = Etcd::new(format!("{ETCD_HOST}:{PORT}")).network(network);
     options
@@ -34,19 +35,20 @@ pub(super) fn configure(options: Options, network: Arc<dyn Network>) -> Options 
 /// The etcd of a run.
 pub(in crate::full) struct Site {
     pub(super) machine: Machine,
-    /// The network of its last process.
+    /// The network of the last process that was started on the machine.
     pub(super) network: Option<Arc<dyn Network>>,
     pub(super) routes: watch::Sender<Routes>,
     pub(super) backup: Option<Store>,
-    /// The generation of the cluster when etcd was last restored or moved, until a recovery has begun another.
+    /// The generation of the cluster when etcd was last restored or moved. It is cleared once a
+    /// recovery has begun a new generation.
     pub(super) awaits_recovery: Option<u64>,
     pub(super) rng: Rng,
 }
 
-/// What the one address of etcd leads to.
+/// The servers behind the only address of etcd.
 pub(super) struct Routes {
     pub(super) main: Server,
-    /// A fork, and the machines that reach it instead.
+    /// A fork of etcd, and the machines that reach it instead of the main server.
     pub(super) fork: Option<(Server, BTreeSet<IpAddr>)>,
 }
 
@@ -77,7 +79,7 @@ impl Site {
         Server::new(store, Rng::new(self.rng.u64()))
     }
 
-    /// Begins or ends a fault that lasts, and changes no data.
+    /// Begins or ends a lasting fault that changes no data.
     pub(super) fn set(&mut self, fault: &Fault, is_on: bool) {
         let main = self.main();
         match fault {
@@ -102,7 +104,7 @@ impl Routes {
     }
 }
 
-/// Serves each connection until its machine is routed to another server.
+/// Serves each connection until the client's machine is routed to another server.
 pub(super) async fn listen(listener: Box<dyn Listener>, routes: watch::Receiver<Routes>) {
     let mut connections = FuturesUnordered::new();
     loop {

@@ -40,7 +40,8 @@ impl Store {
         }
     }
 
-    /// Executes `txn`. All its changes have one revision, and without a change it adds none.
+    /// Executes `txn`. All its changes share one revision, and a transaction that changes nothing
+    /// adds no revision.
     pub(super) fn txn(&mut self, txn: &TxnRequest) -> TxnResponse {
         let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
         let operations = if succeeded {
@@ -163,7 +164,8 @@ impl Store {
     }
 }
 
-/// Returns whether `key` is in the range from `start` to before `end`. Without an end, the range is one key.
+/// Returns whether `key` is in the range from `start` to before `end`. Without an end, the range is
+/// one key.
 fn is_within(key: &Bytes, start: &Bytes, end: &Bytes) -> bool {
     if end.is_empty() {
         key == start

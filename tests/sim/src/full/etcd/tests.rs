@@ -145,7 +145,8 @@ fn draw_txn(rng: &mut Rng, revision: u64) -> TxnRequest {
     }
 }
 
-/// Returns the events of a watch up to `revision`, or the revision of the compaction that has ended it.
+/// Returns the events of a watch up to `revision`, or the revision of the compaction that has ended
+/// it.
 async fn events(mut responses: Streaming<WatchResponse>, revision: i64) -> Result<Vec<Event>, i64> {
     let mut events = Vec::<Event>::new();
     while events
@@ -181,7 +182,8 @@ impl Pair {
         Some(response.ok()?.header?.revision)
     }
 
-    /// Compares transactions, and watches that begin before them, at the revisions `starts`.
+    /// Compares the results of transactions, and the events of watches. The watches are created
+    /// before the transactions, and start at the revisions `starts`.
     async fn exercise(&mut self, rng: &mut Rng, starts: &[i64]) -> i64 {
         let mut watches = Vec::new();
         for (&start_revision, filters) in starts

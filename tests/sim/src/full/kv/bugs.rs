@@ -1,4 +1,5 @@
-//! Bugs that are planted in the simulated application. `clusterkit_core::planted` has those in ClusterKit itself.
+//! Bugs that are planted in the simulated application. `clusterkit_core::planted` has the bugs that
+//! are planted in ClusterKit itself.
 
 use std::sync::OnceLock;
 use std::time::Duration;

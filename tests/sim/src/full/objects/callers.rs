@@ -1,4 +1,5 @@
-//! [`Callers`]: the application on one node. It uses registers, counters with request ids, a lock, and alarms.
+//! [`Callers`]: the application on one node. It uses registers, counters with request ids, a lock,
+//! and alarms.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -23,10 +24,11 @@ use super::turns::{LOCKED, Ownership};
 
 const REGISTERS: [&str; 4] = ["r0", "r1", "r2", "r3"];
 
-/// A counter has so many digits that its receipts keep deltas.
+/// A counter is padded to this many digits, so that its receipts are stored as deltas.
 const COUNTER_DIGITS: usize = 1_100;
 
-/// How long a caller keeps the lock. One that takes the longest time with its wait may have lost it, as in a pause.
+/// How long a caller holds the lock. A caller that needs `BLOCK_MAX` or longer, including its wait
+/// for the lock, may have lost the lock, as in a pause.
 const BLOCK_LASTS: Duration = Duration::from_millis(300);
 const BLOCK_MAX: Duration = Duration::from_secs(8);
 
@@ -67,13 +69,14 @@ impl Callers<'_> {
         );
     }
 
-    /// Returns whether the run goes on.
+    /// Sleeps for a random time, and returns whether the run continues.
     async fn rest(&self, rng: &mut Rng) -> bool {
         sleep(rng.duration(Duration::ZERO..=REST * self.process.nodes())).await;
         !self.process.is_closing()
     }
 
-    /// Lends the partition as the agent does, and writes while its handover waits, as the hook `release` may.
+    /// Lends the partition to the objects as the agent does, and writes while the handover waits,
+    /// as the hook `release` may.
     async fn own(&self, partition: PartitionId, mut rng: Rng) {
         let node = self.objects.cluster();
         let register = REGISTERS
@@ -110,7 +113,8 @@ impl Callers<'_> {
         }
     }
 
-    /// Records the ownership of the partition with [`LOCKED`], and returns its index.
+    /// Records the start of an ownership if `partition` holds [`LOCKED`], and returns the index of
+    /// that record.
     fn begin_ownership(&self, partition: PartitionId) -> Option<usize> {
         let cluster = self.objects.cluster();
         let node = cluster
@@ -224,7 +228,7 @@ impl Callers<'_> {
         self.recorded(key, call, writing).await;
     }
 
-    /// Handles new requests, and repeats those that any node has handled or is handling.
+    /// Handles new requests, and repeats requests that any node has handled or is handling.
     async fn count(&self, mut rng: Rng) {
         while self.rest(&mut rng).await {
             let count = self.books.open().requests.len();
@@ -241,13 +245,14 @@ impl Callers<'_> {
         }
     }
 
-    /// The handler of a request. It does not know whether it is repeated.
+    /// Handles a request, without knowing whether the request is a repetition.
     async fn increment(&self, number: usize, lock: Option<String>) -> Result<(), ObjectError> {
         let key = counter_key(number);
         let request_id = Some(number.to_string());
         let request =
             ObjectId::new(&key, &number.to_string()).expect("invariant: the keys are short");
-        // Whatever is kept of the first attempt must be what this one computes.
+        // Any response that was stored by the first attempt must equal the response that this
+        // attempt computes.
         let earlier = if number.is_multiple_of(3) {
             self.objects.response(request.clone(), None).await?
         } else {
@@ -280,7 +285,8 @@ impl Callers<'_> {
         };
         if let Some(written) = self.objects.write(change, lock, true).await? {
             self.books.open().requests[number].insert(value);
-            // A client reuses the id. An acknowledgement would be a second response: that the counter is gone.
+            // A client reuses the request id for a deletion. If that were acknowledged, the request
+            // would have a second response, which says that the counter is gone.
             if !written.is_replay
                 && number % 4 == 1
                 && let Ok(Some(_)) = self.objects.write(deletion, None, true).await
@@ -300,7 +306,8 @@ impl Callers<'_> {
     /// Sets alarms, and often sets them again while their hook runs.
     async fn set_alarms(&self, mut rng: Rng) {
         self.set_alarm(HANGING, 0).await;
-        // Each new alarm would have two more crashes, and could get an innocent one parked.
+        // This alarm is set only once. Each new alarm would cause two more crashes, and could get
+        // an innocent alarm parked.
         let crashing = ObjectChange {
             alarm: AlarmChange::After(rng.below(2_000)),
             ..change(CRASHING, Some(Precondition::Absent), Some(Value(0)))
@@ -330,7 +337,7 @@ impl Callers<'_> {
         Some(self.objects.write(change, None, false).await.ok()??.version)
     }
 
-    /// Completes all requests once the run is verified, and reads the registers.
+    /// Waits until the final checks begin, then completes all requests and reads the registers.
     async fn finish(&self) {
         let node = self.objects.cluster();
         while !self.books.open().is_finishing {

@@ -1,4 +1,5 @@
-//! [`Books`]: what the `callers` of all nodes have seen, and the checkers of request ids and alarms.
+//! [`Books`]: what the `callers` of all nodes have seen, and the checkers of request ids and
+//! alarms.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -38,18 +39,19 @@ pub(super) struct Seen {
     pub(super) history: History,
     /// The responses that the attempts of each request have computed.
     pub(super) requests: Vec<BTreeSet<u64>>,
-    /// The acknowledged alarms that nothing replaces, and those whose hook has succeeded.
+    /// The acknowledged alarms that no later write replaces. `has_rung` has the alarms whose hook
+    /// has succeeded.
     pub(super) must_ring: BTreeSet<(ObjectId, Position)>,
     pub(super) has_rung: BTreeSet<(ObjectId, Position)>,
     /// Every call of the hook, with the time of the cluster.
     pub(super) rings: Vec<(DueAlarm, UnixMillis)>,
-    /// The calls that have brought an application down.
+    /// The calls of the hook that have crashed an application.
     pub(super) crashes: Vec<DueAlarm>,
     pub(super) turns: Turns,
     /// Whether the callers must complete all requests, and read the registers once more.
     pub(super) is_finishing: bool,
     pub(super) has_read_last: bool,
-    /// Whether a partition has had too few replicas for writes since then.
+    /// Whether a partition has had too few replicas for writes since `is_finishing` was set.
     pub(super) lacks_replicas: bool,
 }
 
@@ -115,7 +117,8 @@ impl Seen {
         })
     }
 
-    /// Checks that each counter has ended at the number of its requests, all of which have a response.
+    /// Checks that each counter has ended at the number of its requests, all of which have a
+    /// response.
     pub(super) fn check_totals(&self, me: &SimClient) -> Verdict {
         for counter in 0..COUNTERS {
             let requests = self.requests.iter().skip(counter).step_by(COUNTERS);
@@ -136,9 +139,10 @@ impl Seen {
         Ok(())
     }
 
-    /// Checks that each crash brings its alarm closer to being parked, and that a parked alarm rests.
+    /// Checks that each crash brings its alarm closer to being parked, and that a parked alarm is
+    /// not called again.
     pub(super) fn check_crashes(&self, me: &SimClient) -> Verdict {
-        // A full disk takes no strike.
+        // A full disk cannot store the strike that counts a crash.
         if me.faults_fill_disks() {
             return Ok(());
         }

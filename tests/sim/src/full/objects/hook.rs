@@ -1,4 +1,5 @@
-//! [`Hook`]: the hook `alarm` of the application on one node. It fails, hangs, and brings that application down.
+//! [`Hook`]: the hook `alarm` of the application on one node. It sometimes fails, hangs, or crashes
+//! the application.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +12,19 @@ use tokio::time::sleep;
 
 use super::checks::Books;
 
-/// The key of an alarm whose hook always times out. The other alarms of its partition must still ring.
+/// The key of an alarm whose hook always times out. The other alarms of its partition must still
+/// ring.
 pub(super) const HANGING: &str = "hanging";
 
-/// The key of an alarm whose hook kills the application, with all hooks that run beside it. Those must still ring.
+/// The key of an alarm whose hook kills the application, and with it all hooks that run at the same
+/// time. The alarms of those hooks must still ring.
 pub(super) const CRASHING: &str = "crashing";
 
 const HOOK_LASTS: Duration = Duration::from_millis(20);
 const HOOK_TIMEOUT: Duration = Duration::from_secs(7);
 const RESTART_LASTS: Duration = Duration::from_millis(200);
 
-/// Few, so that alarms wait for slots.
+/// The number of hooks that may run at once. It is small, so that alarms have to wait for slots.
 const AT_ONCE: u32 = 4;
 
 pub(super) struct Hook {

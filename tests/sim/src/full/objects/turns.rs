@@ -1,4 +1,5 @@
-//! [`Turns`]: who has held the lock of one object, and when. It must be one caller at a time until the first failover.
+//! [`Turns`]: who has held the lock of one object, and when. Until the first failover, at most one
+//! caller may hold the lock at a time.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,10 +10,10 @@ use clusterkit_sim::internal::Verdict;
 
 use clusterkit_core::collections::SharedSort as _;
 
-/// The key of that object.
+/// The key of the object whose lock is checked.
 pub(super) const LOCKED: &str = "locked";
 
-/// A new owner can serve for a moment before its application learns of that.
+/// The longest time for which a new owner can serve before its application learns of the ownership.
 const TAKEOVER_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -24,9 +25,9 @@ pub(super) struct Turns {
 pub(super) struct Ownership {
     pub(super) node: RaftId,
     pub(super) begun: Duration,
-    /// `None` while it lasts, or if its process has died.
+    /// When the ownership ended. `None` while it lasts, or if the owner's process has died.
     pub(super) ended: Option<Duration>,
-    /// The node to which it has given its locks in a planned handover.
+    /// The node to which the owner has given its locks in a planned handover.
     pub(super) heir: Option<RaftId>,
 }
 

@@ -1,8 +1,10 @@
-//! Rewrites a backup of `kv` as if a cluster with fewer partitions had written it, so that its restore splits them.
-//! That cluster had the settings of a balancer. The first partition of `OnDisk` may
-//! become one of `InMemory`, so that the restore imports it.
+//! Rewrites a backup of `kv` as if a cluster with fewer partitions had written it, so that the
+//! restore splits those partitions. The rewritten backup also has balancer settings. The first
+//! partition may be converted from the format of `OnDisk` to the format of `InMemory`, so that the
+//! restore imports it.
 //!
-//! It follows the manual's page "Storage and wire formats", and shares no code with the product's reader.
+//! This module follows the manual's page "Storage and wire formats", and shares no code with the
+//! product's reader.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -17,14 +19,15 @@ use clusterkit_examples::kv::Medium;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-/// The number of partitions afterwards. Every run has a multiple of it.
+/// The number of partitions in the rewritten backup. The partition count of every run is a multiple
+/// of it.
 const PARENTS: u64 = 2;
 
 const HEADER_BYTES: usize = 25;
 const PAGE_ENDS: u8 = 1;
 const SNAPSHOT_ENDS: u8 = 2;
 
-/// The first bytes of a page that is not one of the default state.
+/// The first bytes of a page that does not belong to the default state.
 const TAG: &[u8] = b"\xc1clusterkit-page";
 
 pub(super) fn merge(
@@ -65,7 +68,8 @@ pub(super) fn merge(
     Ok(fs::write(directory.join("SHA256SUMS"), checksums)?)
 }
 
-/// Returns one snapshot with the records of all `children`, and the locks and request ids of the first one.
+/// Returns one snapshot with the records of all `children`, and the locks and request ids of the
+/// first one.
 fn merged(
     children: &[Vec<u8>],
     medium: Medium,
@@ -100,7 +104,8 @@ fn merged(
     Ok(snapshot)
 }
 
-/// Returns the records in `pages` of `OnDisk`, unless one is an expiry, whose key is not text.
+/// Returns the records in `pages`, which have the format of `OnDisk`. Returns `None` if one of them
+/// is an expiry record, whose key is not text.
 fn text_records(pages: impl Iterator<Item = Vec<u8>>) -> Option<BTreeMap<String, Bytes>> {
     let mut values = BTreeMap::new();
     for page in pages {

@@ -1,4 +1,5 @@
-//! [`Seen`]: what the clients of `services` have seen, and the checkers of it. All times are those of the simulation.
+//! [`Seen`]: what the clients of `services` have seen, and the checkers that verify it. All times
+//! are simulated times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,11 +17,12 @@ pub(super) type Position = (PartitionId, u64, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct Seen {
-    /// Its index is its request id.
+    /// The increments. The index of an increment is its request id.
     pub(super) increments: Vec<Increment>,
     /// When the keys with a time to live were set, and at which positions.
     pub(super) acknowledged: Vec<(Duration, Position)>,
-    /// Each subscriber starts a new subscription when its cursor has expired.
+    /// The subscriptions of each subscriber. A subscriber starts a new subscription when its cursor
+    /// has expired.
     subscribers: [Vec<Subscription>; 2],
     pub(super) holds: Vec<Hold>,
     pub(super) rounds: Vec<Round>,
@@ -54,7 +56,7 @@ pub(super) struct Event {
     document: Value,
 }
 
-/// A time for which a guard has told its holder that it has the lock.
+/// A period during which a lock guard told its holder that it had the lock.
 #[derive(Debug)]
 pub(super) struct Hold {
     pub(super) since: Duration,
@@ -94,7 +96,8 @@ impl Event {
 }
 
 impl Subscription {
-    /// Returns what is still missing, if the counters have ended at `totals`.
+    /// Returns the rule and the description of an event that is still missing, given that the
+    /// counters have ended at `totals`.
     pub(super) fn unfinished(
         &self,
         me: &SimClient,
@@ -131,7 +134,8 @@ impl Subscription {
             .filter(move |event| event.position.0 == partition)
     }
 
-    /// Checks that the events of each key follow each other, as the state machine of `kv` allows it.
+    /// Checks that the events of each key follow each other, as the state machine of `kv` allows
+    /// it.
     fn check_keys(&self, partition: PartitionId) -> Verdict {
         let mut last = BTreeMap::new();
         for event in self.events_in(partition) {
@@ -199,7 +203,8 @@ impl Seen {
         self.rounds.retain(|round| round.ended_at < time);
     }
 
-    /// Checks that each id of the counter `key` has one answer, which no other id has.
+    /// Checks that each request id of the counter `key` has one answer, which no other request id
+    /// has.
     pub(super) fn check_increments(&self, me: &SimClient, key: &str) -> Verdict {
         if !self
             .increments
@@ -233,7 +238,8 @@ impl Seen {
         Ok(())
     }
 
-    /// Checks that each counter has ended at the number of its ids, all of which have an answer.
+    /// Checks that each counter has ended at the number of its request ids, all of which have an
+    /// answer.
     pub(super) fn check_totals(&self, me: &SimClient, totals: &BTreeMap<&str, u64>) -> Verdict {
         for (key, ids) in totals {
             let own = self
@@ -301,7 +307,8 @@ impl Seen {
             .try_for_each(|feed| feed.check_order(partition, &committed))
     }
 
-    /// Checks that no cursor has expired. A cursor covers all partitions, so a loss in any of them may end it.
+    /// Checks that no cursor has expired. A cursor covers all partitions, so data loss in any of
+    /// them may invalidate it.
     pub(super) fn check_cursors(&self, me: &SimClient) -> Verdict {
         if let Some(cause) = me.verdicts().excuses.cause() {
             Checker::CursorsLast.skip(cause);
@@ -314,7 +321,8 @@ impl Seen {
         }
     }
 
-    /// Checks that no two holders of the lock `name` overlap, and that their tokens rise. No loss excuses either.
+    /// Checks that no two holders of the lock `name` overlap, and that their tokens rise. Data loss
+    /// excuses neither violation.
     pub(super) fn check_locks(&mut self, me: &SimClient, name: &str) -> Verdict {
         if !me.clocks_are_kept() {
             Checker::OneLockHolder.skip(Cause::Drift);

@@ -1,4 +1,5 @@
-//! Typed commands: concurrent increments and lists of them, each of which must be applied once, and in the order of its list.
+//! Typed commands: concurrent increments and lists of them, each of which must be applied once, and
+//! in the order of its list.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use super::{Caller, REST};
 type Results = Vec<Result<Option<i64>, TypedCallError>>;
 
 impl Caller<'_> {
-    /// Increments a counter in rounds. After an unknown outcome it takes a new one, whose value is exactly known again.
+    /// Increments a counter in rounds. After an unknown outcome it continues with a new counter, so
+    /// that the value is exactly known again.
     pub(super) async fn send_commands(&self, mut rng: Rng) {
         let mut counter = 0;
         let mut value = 0;
@@ -61,7 +63,8 @@ impl Caller<'_> {
     }
 }
 
-/// Checks the answers of a round that has begun at the value `before`, and cannot have passed `most`.
+/// Checks the answers of a round. The counter had the value `before` when the round began, and
+/// cannot have exceeded `most`.
 fn check(lists: &[Results], before: i64, most: i64) -> Verdict {
     let broken = |rule| Err((rule, format!("the answers after {before} are {lists:?}")));
     let mut seen = BTreeSet::new();

@@ -1,5 +1,5 @@
-//! The calls after the cluster has recovered: every partition must take writes, and counters, feed and timers must reach
-//! their final state.
+//! The calls after the cluster has recovered: every partition must take writes, and counters, feed
+//! and timers must reach their final state.
 
 use std::collections::BTreeMap;
 
@@ -74,11 +74,12 @@ impl Caller<'_> {
         }
     }
 
-    /// Repeats the increments without a response. Returns the number of request ids of each counter.
+    /// Repeats the increments that have no response yet. Returns the number of request ids of each
+    /// counter.
     async fn complete_increments(
         &self,
     ) -> Result<BTreeMap<&'static str, u64>, (&'static str, String)> {
-        // The responses to these show the final values.
+        // The responses to these additional increments show the final values.
         for key in COUNTERS {
             let answers = Vec::new();
             let increment = Increment { key, answers };

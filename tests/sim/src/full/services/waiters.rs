@@ -1,4 +1,5 @@
-//! Checks after the last fault that the lock of a dead holder ends, and that its waiters get it in order and cheaply.
+//! Checks after the last fault that the lock of a dead holder expires, and that the waiters get the
+//! lock in order and with few log entries.
 
 use std::time::Duration;
 
@@ -13,18 +14,22 @@ use super::{CATCH_UP_MAX, COUNTERS, Caller, LOCK_TTL};
 
 const WAITERS: u32 = 6;
 
-/// The time between the arrivals of two waiters. The first ones repeat their request before the lock is free.
+/// The time between the arrivals of two waiters. The first waiters have to repeat their request
+/// before the lock is free.
 const SPACING: Duration = Duration::from_millis(400);
 
-/// The grant, its repetition after a long wait, and the release.
+/// The log entries that one waiter may cause: the grant, its repetition after a long wait, and the
+/// release.
 const ENTRIES_PER_GRANT: u64 = 3;
 
-/// A handover by the balancer may disturb a round, which is then repeated.
+/// The maximum number of rounds. A handover by the balancer may disturb a round, which is then
+/// repeated.
 const ROUNDS: u32 = 3;
 
 struct Round {
     verdict: Verdict,
-    /// The queue is in the memory of the primary, so a new one has another order.
+    /// Whether the primary changed during the round. The queue of waiters is in the primary's
+    /// memory, so a new primary has another order.
     has_new_primary: bool,
 }
 
@@ -61,7 +66,7 @@ impl Caller<'_> {
         let (_, first_epoch, before) = self.append(name).await?;
         let tokens = join_all((0..WAITERS).map(async |number| {
             sleep(SPACING * number).await;
-            // So long that no renewal is due before the release.
+            // The time to live is so long that no renewal is due before the release.
             let lock = self.client.lock(name).ttl(LOCK_TTL * 5).wait(CATCH_UP_MAX);
             let guard = lock.acquire(&self.http).await.ok()?;
             let token = guard.token();
@@ -70,7 +75,8 @@ impl Caller<'_> {
         }))
         .await;
         let (_, last_epoch, after) = self.append(name).await?;
-        // Without the expiry and this write.
+        // The entries for the expiry of the dead holder's lock and for the write above are not
+        // counted.
         let entries = after.saturating_sub(before + 2);
         let verdict = if tokens.contains(&None) {
             Err("lock-never-ends")

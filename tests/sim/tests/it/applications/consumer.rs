@@ -1,4 +1,4 @@
-//! The example `consumer`: every message is handled, in the order in which they were added.
+//! The example `consumer`: all messages are handled, in the order in which they were added.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,9 +27,10 @@ const QUEUES: u64 = 6;
 struct Message {
     queue: u64,
     begun: Duration,
-    /// When its client knew the outcome, and which one.
+    /// When the client learnt the outcome of adding the message, and that outcome.
     ended: Option<(Duration, Outcome)>,
-    /// The numbers of the first and the last time that any message was handled as this one.
+    /// The first and the last time that this message was handled, as positions in the sequence of
+    /// all handled messages.
     handled: Option<(usize, usize)>,
 }
 
@@ -77,7 +78,8 @@ impl Seen {
             .map(|(name, message)| format!("message {name} of q{} is not handled", message.queue))
     }
 
-    /// Returns a message that was handled although it was refused, or two in the wrong order.
+    /// Returns a message that was handled although it was refused, or two messages that were
+    /// handled in the wrong order.
     fn wrong(&self) -> Option<String> {
         for (name, message) in &self.messages {
             let Some((first, _)) = message.handled else {
@@ -174,7 +176,8 @@ impl Program for Queues {
         if let Some((broken, at)) = &seen.broken {
             return Err(Violation::new("messages-are-added", broken, *at));
         }
-        // With a clock that is too slow, two nodes may handle the messages of a queue at the same time.
+        // With a clock that is too slow, two nodes may handle the messages of a queue at the same
+        // time.
         let wrong = seen.wrong().filter(|_| client.clocks_are_kept());
         match wrong {
             Some(wrong) => Err(Violation::new(
@@ -192,8 +195,9 @@ fn every_message_is_handled_in_its_order_under_faults() {
     check(Simulation::new(|_| Queues::default()), 2);
 }
 
-/// Each node is cut off for longer than its lease lasts, and returns before another one takes over its partitions. Its
-/// jobs then restart in the same epoch, while the last writes of the earlier jobs may still be in flight.
+/// Each node is cut off for longer than its lease lasts, and returns before another one takes over
+/// its partitions. Its jobs then restart in the same epoch, while the last writes of the earlier
+/// jobs may still be in flight.
 #[test]
 fn a_job_that_begins_again_sees_the_writes_of_the_one_before() {
     let mut cuts = String::new();

@@ -1,4 +1,5 @@
-//! Registers on replicated partitions under the faults of the simulator. The history must be linearizable.
+//! Registers on replicated partitions under the faults of the simulator. The history must be
+//! linearizable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -51,23 +52,24 @@ struct Observations {
     next: u64,
     /// The writes to each partition that were acknowledged by more than the primary, and when.
     acknowledged: BTreeMap<PartitionId, Vec<(Duration, Position)>>,
-    /// A read that was staler than it allowed.
+    /// A read that was staler than its staleness bound allowed.
     too_old: Option<String>,
-    /// A write that a read on its own primary did not see.
+    /// A write that a later read on the same primary did not see.
     unseen: Option<(PartitionId, Position)>,
-    /// How many processes of each node run (two with a copied directory), and when the last one ended.
+    /// For each node, how many of its processes run (two if its directory was copied), and when the
+    /// last one ended.
     processes: BTreeMap<String, (u32, Duration)>,
     /// A write that needed two replicas, and was acknowledged with one.
     lone: Option<(PartitionId, Position)>,
     /// The longest time that a write has taken after the start of the cluster.
     slowest: Duration,
-    /// How many writes the data had at each position.
+    /// The number of writes that had been applied at each position.
     counts: BTreeMap<(PartitionId, Position), u64>,
-    /// A position at which two replicas had different numbers.
+    /// A position at which two replicas had applied different numbers of writes.
     uneven: Option<(PartitionId, Position)>,
 }
 
-/// Notes the end of a process, also in a crash.
+/// Records the end of a process when it is dropped, which also happens in a crash.
 struct Running<'a>(&'a Service, &'a Process);
 
 impl Drop for Running<'_> {
@@ -89,9 +91,10 @@ struct Service {
     only_quorum: bool,
     /// Whether all writes use `Ack::Primary`, and no fault excuses their loss.
     only_primary: bool,
-    /// The number of operations after which the store keeps its data itself. 0: never.
+    /// The number of operations after which the store persists its data itself, or 0 if it never
+    /// does.
     keeps_every: u64,
-    /// The longest time without a write to a partition.
+    /// The longest time that may pass without a write to a partition.
     patience: Option<Duration>,
     /// The longest time that a write may take after the start of the cluster.
     write_limit: Option<Duration>,
@@ -104,7 +107,8 @@ impl Service {
         self.seens.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks that a primary reads the write that it has acknowledged alone, as long as it stays the primary.
+    /// Checks that a primary reads the write that it has acknowledged alone, as long as it stays
+    /// the primary.
     async fn read_back(&self, node: &Node, partition: PartitionId, written: Position) {
         let last = node
             .read(partition, Fresh::Latest, |registers| registers.1)
@@ -117,7 +121,8 @@ impl Service {
         }
     }
 
-    /// Checks that a node with another replica has run since an acknowledged write `began`.
+    /// Checks that a node with another replica has been running at some time since `began`, when
+    /// the acknowledged write started.
     fn count_copies(&self, node: &Node, written: (PartitionId, Position), began: Duration) {
         let topology = node.cluster().topology();
         let mut seen = self.seen();
@@ -131,7 +136,8 @@ impl Service {
         }
     }
 
-    /// Checks that the replica on `node` has applied as many writes as every other one at the same position.
+    /// Checks that the replica on `node` has applied as many writes as every other one at the same
+    /// position.
     fn count_writes(&self, node: &Node, partition: PartitionId) {
         let read = node.read(partition, Fresh::After(Position::START), |registers| {
             (registers.1, registers.2)
@@ -144,7 +150,7 @@ impl Service {
         }
     }
 
-    /// Checks that reads of the replica on `node` are no staler than they allow.
+    /// Checks that reads of the replica on `node` are no staler than their staleness bound allows.
     async fn read_copies(&self, process: &Process, node: &Node) {
         let mut pace = tokio::time::interval(Duration::from_millis(100));
         pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -207,7 +213,8 @@ impl Service {
                 let ack = match fastrand::u32(0..40) {
                     _ if self.only_quorum => Ack::Quorum,
                     _ if self.only_primary => Ack::Primary,
-                    // Each of them may take effect later, which makes the linearizability check slower.
+                    // Such writes are rare here: each of them may take effect later, which makes
+                    // the linearizability check slower.
                     0 => Ack::Primary,
                     1..=9 => Ack::Quorum,
                     _ => Ack::All,
@@ -224,7 +231,7 @@ impl Service {
                     self.count_copies(node, (partition, written.position), began);
                 }
                 match written {
-                    // It can be lost with the primary.
+                    // A write that only the primary has acknowledged can be lost with the primary.
                     Ok(Written { position, .. }) if ack == Ack::Primary && !self.only_primary => {
                         self.read_back(node, partition, position).await;
                         Err(Error::Unknown {
@@ -287,7 +294,7 @@ impl Program for Service {
             options = options.min_in_sync(1);
         }
         if self.only_primary {
-            // Then both other nodes get some of the primaries of a node.
+            // With more partitions, the primaries of one node are spread over both other nodes.
             options = options.partitions(3 * PARTITIONS);
         }
         let store = Files::open(process.directory(), PARTITIONS, self.keeps_every)?;
@@ -357,7 +364,8 @@ impl Program for Service {
             return Err(Violation::new("reads-are-new", detail, client.true_time()));
         }
         for (id, all) in &self.seen().acknowledged {
-            // A later write hides the loss of an earlier one from all reads, but it takes the same number.
+            // A later write hides the loss of an earlier write from all reads, but it reuses the
+            // sequence number of the lost write.
             let mut numbers = BTreeSet::new();
             if let Some((at, position)) = all
                 .iter()
@@ -405,7 +413,8 @@ fn the_history_is_linearizable_under_faults() {
     check(simulation.clients(0), 3);
 }
 
-/// A primary removes a follower that it cannot reach from the ISR, although all other nodes reach that follower.
+/// A primary removes a follower that it cannot reach from the ISR, although all other nodes reach
+/// that follower.
 #[test]
 fn writes_resume_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
     // The first node bootstraps the cluster, so it is the Raft leader.
@@ -420,8 +429,8 @@ fn writes_resume_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
     }
 }
 
-/// Two replicas that cannot reach each other are all that is left of a partition, and only one of them may have the
-/// last write.
+/// Two replicas that cannot reach each other are all that is left of a partition, and only one of
+/// them may have the last write.
 #[test]
 fn writes_continue_while_a_link_is_cut_and_the_third_replica_is_dead() {
     for (only_quorum, dead) in [(false, 4), (true, 4), (true, 5)] {
@@ -439,7 +448,8 @@ fn writes_continue_while_a_link_is_cut_and_the_third_replica_is_dead() {
     }
 }
 
-/// The primary accepts writes until it learns that the other replica has died. It must not acknowledge them.
+/// The primary accepts writes until it learns that the other replica has died. It must not
+/// acknowledge them.
 #[test]
 fn a_write_is_not_acknowledged_when_its_second_replica_dies_meanwhile() {
     let faults = "4s crash node=2 unsynced=kept operation=0 lasts=3s";
@@ -460,7 +470,8 @@ fn a_quorum_write_does_not_wait_for_a_replica_that_is_cut_off() {
     check(simulation.faults(faults.parse().unwrap()), 1);
 }
 
-/// Each of the two other nodes in turn lacks acknowledged writes when their primary dies, and still counts as in sync.
+/// Each of the two other nodes in turn lacks acknowledged writes when their primary dies, and still
+/// counts as in sync.
 #[test]
 fn a_new_primary_adopts_what_only_a_quorum_had() {
     for slow in ["n1", "n3"] {

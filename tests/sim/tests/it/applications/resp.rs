@@ -1,5 +1,5 @@
-//! The example `resp`: pipelines keep their order, an acknowledged increment stays, and a refused one has no effect.
-//! A transaction takes effect as a whole or not at all.
+//! The example `resp`: pipelines keep their order, an acknowledged increment stays, and a refused
+//! one has no effect. A transaction takes effect as a whole or not at all.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -44,8 +44,9 @@ const PORT: u16 = 6_379;
 const PARTITIONS: u32 = 2;
 const PIPELINE: u64 = 4;
 
-/// An increment as a transaction, with the commands of version 1. `KEY-tally` has one byte for each such increment, so the first
-/// two replies are equal. The others are [`TRANSACTION_REPLIES`], unless a part of an earlier transaction has taken effect.
+/// An increment as a transaction, with the commands of version 1. `KEY-tally` has one byte for each
+/// such increment, so the first two replies are equal. The other replies are
+/// [`TRANSACTION_REPLIES`], unless a part of an earlier transaction has taken effect.
 const TRANSACTION: [&str; 10] = [
     "DECRBY KEY -1",
     "APPEND KEY-tally x",
@@ -79,7 +80,8 @@ struct Counters {
 }
 
 impl Counters {
-    /// Sends a pipeline of increments to `host`, and checks the replies. Returns whether one was acknowledged.
+    /// Sends a pipeline of increments to `host`, and checks the replies. Returns whether one was
+    /// acknowledged.
     async fn increment(&self, client: &SimClient, host: &str, key: &str) -> bool {
         let mut bounds = self
             .bounds
@@ -107,7 +109,8 @@ impl Counters {
             for _ in 0..PIPELINE {
                 bounds.most += 1;
                 self.bounds.lock().unwrap().insert(key.to_owned(), bounds);
-                // A fault can end the connection between the halves.
+                // The request is sent in two halves, so that a fault can end the connection between
+                // them.
                 let request = requests.concat();
                 for half in request.as_bytes().chunks(request.len().div_ceil(2)) {
                     stream.write_all(half).await.ok()?;
@@ -212,7 +215,8 @@ impl Program for Counters {
         let mut failures = 0;
         while !client.is_closing() {
             pace.tick().await;
-            // Two connections with keys of one slot can share an operation. Unknown outcomes widen the bounds, so keys change.
+            // Two connections with keys of one slot can share an operation. Unknown outcomes widen
+            // the bounds, so the client changes its keys after some failures.
             let keys = ["plain", "multi"]
                 .map(|name| format!("{{{}}}{name}{}", client.number(), failures / 16));
             let [first, second] = keys

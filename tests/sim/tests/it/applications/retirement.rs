@@ -14,7 +14,8 @@ type Disk = OnDisk<Tally>;
 
 const OLD: &str = "old";
 
-/// A process that starts later has the build that retires the state, and then the one without its store.
+/// A process that starts after this time has the build that retires the state. After
+/// `RETIRED_FROM`, it has the build without that state's store.
 const RETIRING_FROM: Duration = Duration::from_secs(2);
 const RETIRED_FROM: Duration = Duration::from_secs(12);
 

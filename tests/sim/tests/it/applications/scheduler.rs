@@ -21,7 +21,7 @@ mod example;
 
 const PARTITIONS: u32 = 4;
 const JOBS: u64 = 6;
-/// A job does something in so many steps.
+/// The number of steps in one run of a job.
 const STEPS: u32 = 4;
 const STEP: Duration = Duration::from_millis(2);
 
@@ -41,7 +41,8 @@ fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
     seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs `job`. When it does something after a later run has begun, two nodes run it at once.
+/// Runs `job`. If this run takes a step after a later run has begun, two nodes are running the job
+/// at once.
 async fn work(seen: Arc<Mutex<Seen>>, observer: Observer, job: String) {
     let now = observer.true_time();
     let mine = {

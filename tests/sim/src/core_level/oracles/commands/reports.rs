@@ -12,8 +12,9 @@ pub(super) fn check(step: &Step<'_>) -> Check {
     check_unreachable(step)
 }
 
-/// A node repeats its report until it sees it applied. Few runs delay one beyond a change of the primary, so this
-/// delivers it to a copy of the state.
+/// Checks that a repeated report of an admission changes nothing. A node repeats its report until
+/// it sees it applied. Few runs delay such a report beyond a change of the primary, so this check
+/// applies the repeated report to a copy of the state.
 fn check_repeated_admission(step: &Step<'_>) -> Check {
     for (id, new, old) in step
         .changed()
