@@ -128,7 +128,7 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         Command::Partitions(args) => commands::inspect::partitions(&cluster, &args).await,
         Command::Locate(args) => commands::inspect::locate(&cluster, &args).await,
         Command::Explain(args) => commands::inspect::explain(&cluster, &args).await,
-        Command::Events(args) => commands::inspect::events(&cluster, &args).await,
+        Command::Events(args) => commands::events::events(&cluster, &args).await,
         Command::Operations(args) => commands::inspect::operations(&cluster, &args).await,
         Command::Pauses => commands::inspect::pauses(&cluster).await,
         Command::MayStop {

@@ -33,6 +33,9 @@ pub(crate) struct SimArgs {
     /// At the level `full`, run the durable objects of the agent in place of `kv`.
     #[arg(long)]
     objects: bool,
+    /// At the level `full`, give `kv` the store `OnDisk` in every seed, not in a third of them.
+    #[arg(long)]
+    on_disk: bool,
     /// Do the scale run: 1,000 nodes, or --nodes, form a cluster, lose a third and end balanced.
     #[arg(long)]
     scale: bool,

@@ -8,6 +8,7 @@ pub(crate) mod data;
 #[cfg(unix)]
 mod death;
 pub(crate) mod dev;
+pub(crate) mod events;
 pub(crate) mod inspect;
 pub(crate) mod load;
 pub(crate) mod new;

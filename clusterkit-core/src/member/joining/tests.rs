@@ -307,7 +307,9 @@ impl Lab {
                     joining.greet(None, now)
                 });
                 if !self.is_lost(from, to) {
-                    let (to, from) = (from, to);
+                    let asker = from;
+                    let from = to;
+                    let to = asker;
                     let after = self.rng.millis(self.delay());
                     self.plan_in(
                         after,

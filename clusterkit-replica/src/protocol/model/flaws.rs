@@ -4,6 +4,7 @@
 //! The nodes act only on their [`Condition`]. The checks compare that condition with the true state
 //! of their data.
 
+use super::schedules::{run, schedules};
 use super::*;
 use crate::protocol::condition::{Condition, End, Lead};
 

@@ -273,12 +273,10 @@ impl Service {
 }
 
 fn version(position: Position) -> WriteVersion {
-    let version = WriteVersion {
+    WriteVersion {
         epoch: position.epoch.0,
         number: position.seq,
-        ..WriteVersion::default()
-    };
-    version
+    }
 }
 
 #[async_trait]
