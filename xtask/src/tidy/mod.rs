@@ -2,7 +2,8 @@
 //!
 //! Each rule is a pure function from text to [`Finding`](finding::Finding)s, with a unit test that
 //! breaks it. `layers` and `features` check the dependency graph, `surface` the public API,
-//! `circles` and `folders` the imports, `source` each Rust file, and `links` and `text` the
+//! `circles` and `folders` the imports, `source` and
+//! `style` each Rust file, and `links` and `text` the
 //! documentation. What the compiler or clippy checks is not repeated.
 
 mod circles;
@@ -12,6 +13,7 @@ mod folders;
 mod layers;
 mod links;
 mod source;
+mod style;
 mod surface;
 mod text;
 mod uses;
@@ -48,6 +50,7 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
         findings.extend(text::check_programs(path, &content));
         if path.ends_with(".rs") {
             findings.extend(source::check(path, &content));
+            findings.extend(style::check(path, &content));
             let home = path.split_once("/src/").map_or("", |(home, _)| home);
             let reexported = exports.entry(home.to_owned()).or_insert_with(|| {
                 let src = root.join(home).join("src");
