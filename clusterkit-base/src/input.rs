@@ -236,12 +236,20 @@ pub fn check_json_encoding(body: &[u8]) -> Result<(), &'static str> {
 #[must_use]
 pub fn bearer(header: &str) -> Option<&str> {
     let (scheme, token) = clean(header).split_once(is_blank)?;
-    scheme.eq_ignore_ascii_case("bearer").then(|| clean(token))
+    if scheme.eq_ignore_ascii_case("bearer") {
+        Some(clean(token))
+    } else {
+        None
+    }
 }
 
 fn strip_prefix<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
     let (start, rest) = text.split_at_checked(prefix.len())?;
-    start.eq_ignore_ascii_case(prefix).then_some(rest)
+    if start.eq_ignore_ascii_case(prefix) {
+        Some(rest)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

@@ -88,7 +88,11 @@ impl Workload {
     /// Returns the name of the workload, if the manifest gives it.
     pub(crate) fn configured() -> Option<String> {
         let name = input::clean(&std::env::var(VARIABLE).ok()?).to_ascii_lowercase();
-        (!name.is_empty()).then(|| canonical(&name).unwrap_or(name))
+        if !name.is_empty() {
+            Some(canonical(&name).unwrap_or(name))
+        } else {
+            None
+        }
     }
 
     /// Reads the workload `name`. Returns `None` if it does not exist.
@@ -162,8 +166,11 @@ impl Workload {
             self.ordinal(node)
                 .is_some_and(|ordinal| !kept.contains(&ordinal))
         });
-        (!self.is_stateful() || members.iter().any(|node| self.ordinal(node).is_some()))
-            .then(|| surplus.map(String::as_str).collect())
+        if !self.is_stateful() || members.iter().any(|node| self.ordinal(node).is_some()) {
+            Some(surplus.map(String::as_str).collect())
+        } else {
+            None
+        }
     }
 
     /// Returns whether the pod `node` has the newest revision of an unfinished rollout, or `None`
@@ -324,7 +331,11 @@ async fn failing(cluster: &Cluster, status: &StatusDocument) -> Vec<String> {
     let flapping = Vec::from_iter(flapping.flat_map(|finding| &finding.subject));
     let probes = found.read.nodes.iter().map(async |member| {
         let id = member.node.id.to_string();
-        (flapping.contains(&&id) || cluster.node_detail(&member.node).await.is_none()).then_some(id)
+        if flapping.contains(&&id) || cluster.node_detail(&member.node).await.is_none() {
+            Some(id)
+        } else {
+            None
+        }
     });
     join_all(probes).await.into_iter().flatten().collect()
 }
@@ -341,7 +352,11 @@ fn canonical(typed: &str) -> Option<String> {
         _ => return None,
     };
     // Other groups have kinds of the same names.
-    matches!(group, "apps" | "v1.apps").then(|| format!("{kind}/{}", name.trim()))
+    if matches!(group, "apps" | "v1.apps") {
+        Some(format!("{kind}/{}", name.trim()))
+    } else {
+        None
+    }
 }
 
 /// Returns [`Workload::advice`] for a pod that may not read its workload `name`.

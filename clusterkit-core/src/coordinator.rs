@@ -450,7 +450,11 @@ impl Coordinator {
         let node = self.detector.leading()?;
         let term = self.leases.term()?;
         let lead = Command::Lead { node, term, at };
-        (term > state.term() && state.node(node).is_some()).then_some(lead)
+        if term > state.term() && state.node(node).is_some() {
+            Some(lead)
+        } else {
+            None
+        }
     }
 
     fn track(&mut self, state: &ClusterState, now: Instant) {

@@ -219,14 +219,22 @@ fn notes(findings: &[Finding]) -> Option<String> {
     let notes = notes.filter(|finding| finding.severity == Severity::Info);
     let parts = notes.flat_map(|finding| [Some(&*finding.cause), finding.advice.as_deref()]);
     let parts = Vec::from_iter(parts.flatten());
-    (!parts.is_empty()).then(|| parts.join("; "))
+    if !parts.is_empty() {
+        Some(parts.join("; "))
+    } else {
+        None
+    }
 }
 
 fn departures(state: &ClusterState, now: UnixMillis) -> BTreeMap<String, Vec<String>> {
     let departing = state.nodes().filter_map(|node| {
         let names = state.departure(node).names(node.status, now);
         let reasons = Vec::from_iter(names.map(String::from));
-        (!reasons.is_empty()).then(|| (node.id.to_string(), reasons))
+        if !reasons.is_empty() {
+            Some((node.id.to_string(), reasons))
+        } else {
+            None
+        }
     });
     departing.collect_tree()
 }

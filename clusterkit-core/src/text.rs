@@ -36,7 +36,11 @@ fn unquoted<'a>(mut text: &'a str, quotes: &[(char, char)]) -> &'a str {
         let inner = quotes.iter().find_map(|&(open, close)| {
             let inner = text.strip_circumfix(open, close)?;
             // In `"a","b"`, the outer quotes are not a pair.
-            (!inner.contains(close)).then_some(inner)
+            if !inner.contains(close) {
+                Some(inner)
+            } else {
+                None
+            }
         });
         match inner {
             Some(inner) => text = inner,

@@ -31,7 +31,11 @@ impl<'a> Query<'a> {
     pub fn bytes(&self, name: &str) -> Option<Vec<u8>> {
         self.raw.split('&').find_map(|pair| {
             let (found, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (found == name).then(|| decode(value))
+            if found == name {
+                Some(decode(value))
+            } else {
+                None
+            }
         })
     }
 

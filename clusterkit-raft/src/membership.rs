@@ -224,7 +224,11 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
         .into_iter()
         .filter(|(id, node)| known.get(id).is_some_and(|known| *known != node))
         .collect_tree();
-    (!moved.is_empty()).then_some(ChangeMembers::SetNodes(moved))
+    if !moved.is_empty() {
+        Some(ChangeMembers::SetNodes(moved))
+    } else {
+        None
+    }
 }
 
 /// Returns how many entries the member `id` has not acknowledged, `None` if it has acknowledged

@@ -39,7 +39,11 @@ impl AppendResponse {
         match self {
             Self::Success => Some(Ok(last)),
             Self::PartialSuccess(matched) => {
-                (prev..=last).contains(&matched).then_some(Ok(matched))
+                if (prev..=last).contains(&matched) {
+                    Some(Ok(matched))
+                } else {
+                    None
+                }
             }
             Self::Conflict => prev.map(|log_id| Err(AppendError::Conflict { log_id, hint: None })),
             Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),

@@ -96,7 +96,7 @@ where
     let encoded = operations
         .iter()
         .map(|op| value::encode("operation", op).map(Some));
-    let upgrade = (S::VERSION > 0).then_some(Ok(None));
+    let upgrade = if S::VERSION > 0 { Some(Ok(None)) } else { None };
     let encoded: Result<_, _> = upgrade.into_iter().chain(encoded).collect();
     let mut check = Check {
         open: &mut open,

@@ -207,7 +207,11 @@ impl Compactor {
         let lagging = Vec::from_iter(self.machine.stores().filter_map(|store| {
             let buffer = store.write_buffer()?;
             let retained = self.retain_for(store, partition, UNSYNCED_MAX_BYTES);
-            retained.is_none().then_some(buffer)
+            if retained.is_none() {
+                Some(buffer)
+            } else {
+                None
+            }
         }));
         if !lagging.is_empty() {
             self.partitions.peek(partition, |local| {
@@ -227,7 +231,11 @@ impl Compactor {
                 let quorum = Change::Quorum(partition, local.replica.quorum());
                 self.disk.stage(partition, &mut local.replica, Some(quorum));
             }
-            (local.replica.last() != Position::START).then(|| local.condition().is_complete())
+            if local.replica.last() != Position::START {
+                Some(local.condition().is_complete())
+            } else {
+                None
+            }
         });
         match state.flatten() {
             None => return Ok(None),

@@ -229,7 +229,11 @@ impl Error {
 impl axum_core::response::IntoResponse for Error {
     fn into_response(self) -> axum_core::response::Response {
         // The header tells clients that the status comes from the node, and not from a proxy.
-        let mark = (self.status() == 503).then_some([(clusterkit_http::headers::NO_EFFECT, "1")]);
+        let mark = if self.status() == 503 {
+            Some([(clusterkit_http::headers::NO_EFFECT, "1")])
+        } else {
+            None
+        };
         let mut response = (mark, self.to_string()).into_response();
         // All values of `status` are valid.
         *response.status_mut() = self.status().try_into().unwrap_or_default();

@@ -207,7 +207,11 @@ impl<S: Store> Replica<S> {
             .write(partition, self.0.state, op, Some(ack))
             .await?;
         let position = written.position;
-        let answer = (ack != Ack::Primary).then(|| typed(written).answer);
+        let answer = if ack != Ack::Primary {
+            Some(typed(written).answer)
+        } else {
+            None
+        };
         Ok(Written::new(position, answer))
     }
 

@@ -96,7 +96,11 @@ fn compute_time(
     sandbox: &Sandbox,
 ) -> rusqlite::Result<Value> {
     let given = (0..call.len()).map(|index| call.get_raw(index));
-    let implied = (times == [call.len()]).then_some(ValueRef::Text(b"now"));
+    let implied = if times == [call.len()] {
+        Some(ValueRef::Text(b"now"))
+    } else {
+        None
+    };
     let mut arguments = Vec::new();
     for (index, value) in given.chain(implied).enumerate() {
         // SQLite reads a blob as text, and stops at a zero byte.

@@ -144,7 +144,11 @@ fn generated_expressions(text: &str) -> Vec<&str> {
 
 fn without_last_word<'a>(text: &'a str, word: &str) -> Option<&'a str> {
     let rest = text.strip_suffix(word)?;
-    (!rest.ends_with(|last: char| last.is_ascii_alphanumeric() || last == '_')).then_some(rest)
+    if !rest.ends_with(|last: char| last.is_ascii_alphanumeric() || last == '_') {
+        Some(rest)
+    } else {
+        None
+    }
 }
 
 /// Returns the offset of the first `,` or `)` from `start` on that is not inside nested

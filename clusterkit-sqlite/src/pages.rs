@@ -110,7 +110,11 @@ impl Object {
             .sql
             .to_ascii_lowercase()
             .replace(char::is_whitespace, "");
-        (text.starts_with("createvirtualtable") && text.contains("usingfts5(")).then_some(text)
+        if text.starts_with("createvirtualtable") && text.contains("usingfts5(") {
+            Some(text)
+        } else {
+            None
+        }
     }
 }
 

@@ -234,7 +234,11 @@ impl TlsNetwork {
     ) -> Self {
         let server_name = keyring.chains.load().server_name.clone();
         let server_name = server_name.to_str();
-        let token = (server_name != MEMBER_NAME).then_some(&*server_name);
+        let token = if server_name != MEMBER_NAME {
+            Some(&*server_name)
+        } else {
+            None
+        };
         Self {
             network,
             acceptor: config::server(Arc::<Keyring>::clone(&keyring), token).into(),

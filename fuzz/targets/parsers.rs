@@ -4,8 +4,8 @@
 
 use std::sync::LazyLock;
 
+use clusterkit_base::{codec, input};
 use clusterkit_core::id::ClusterId;
-use clusterkit_base::{input, codec};
 use clusterkit_core::member::joining::Greeting;
 use clusterkit_core::member::message::{Heartbeat, JoinReply, JoinRequest, Probe};
 use clusterkit_core::time::UnixMillis;

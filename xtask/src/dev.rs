@@ -106,7 +106,11 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
         return Err(xtask_launcher::exec(&mut dev))
             .with_context(|| format!("cannot run {}", cli.display()));
     }
-    let etcd = (control_plane == ControlPlane::Etcd).then(|| start_etcd(&mut dev));
+    let etcd = if control_plane == ControlPlane::Etcd {
+        Some(start_etcd(&mut dev))
+    } else {
+        None
+    };
     let etcd = etcd.transpose()?;
     let status = supervise(dev, loaded.as_deref());
     drop(etcd);

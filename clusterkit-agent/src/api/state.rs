@@ -342,7 +342,11 @@ fn parse_version(tag: &str) -> Option<Position> {
         seq: seq.parse().ok()?,
     };
     // Tags are opaque, so `01.2` is not `1.2`.
-    (version.to_string() == tag).then_some(version)
+    if version.to_string() == tag {
+        Some(version)
+    } else {
+        None
+    }
 }
 
 fn alarm(head: &Parts) -> Result<AlarmChange, Problem> {

@@ -84,14 +84,14 @@ pub fn changed_value(
         }
         found = if let Token::Text(name) = item.token {
             let is_lost = !kept.contains(&xxh3_64_with_seed(name.as_bytes(), item.path));
-            (is_lost && tried.len() < PROBES_MAX && tried.insert(name) && falls_back(&item)).then(
-                || {
-                    format!(
-                        "this build would replace the unknown variant `{}`",
-                        name.escape_debug()
-                    )
-                },
-            )
+            if is_lost && tried.len() < PROBES_MAX && tried.insert(name) && falls_back(&item) {
+                Some(format!(
+                    "this build would replace the unknown variant `{}`",
+                    name.escape_debug()
+                ))
+            } else {
+                None
+            }
         } else if kept.contains(&xxh3_64_with_seed(&record[item.bytes], item.path)) {
             // The integer is unchanged, so a similar float in its tuple is another value.
             None
@@ -115,8 +115,11 @@ fn rounding(token: &Token<'_>, is_kept: impl Fn(f64) -> bool) -> Option<String> 
     let integer = match *token {
         Token::Float(number) => {
             let rounded = f64::from(number as f32);
-            return (!number.is_nan() && !is_kept(number) && is_kept(rounded))
-                .then(|| format!("this build would round {number} to {rounded}"));
+            return if !number.is_nan() && !is_kept(number) && is_kept(rounded) {
+                Some(format!("this build would round {number} to {rounded}"))
+            } else {
+                None
+            };
         }
         Token::Unsigned(number) if number > EXACT_MAX => i128::from(number),
         Token::Signed(number) if number.unsigned_abs() > EXACT_MAX => i128::from(number),
@@ -125,7 +128,11 @@ fn rounding(token: &Token<'_>, is_kept: impl Fn(f64) -> bool) -> Option<String> 
     let rounded = [integer as f64, f64::from(integer as f32)]
         .into_iter()
         .find(|rounded| is_kept(*rounded))?;
-    (rounded as i128 != integer).then(|| format!("this build would round {integer} to {rounded}"))
+    if rounded as i128 != integer {
+        Some(format!("this build would round {integer} to {rounded}"))
+    } else {
+        None
+    }
 }
 
 fn hash_float(number: f64, path: u64) -> u64 {

@@ -259,7 +259,11 @@ impl Header {
             length,
             checksum,
         };
-        (number > 0 && header.bytes() == bytes.get(..HEADER_BYTES)?).then_some(header)
+        if number > 0 && header.bytes() == bytes.get(..HEADER_BYTES)? {
+            Some(header)
+        } else {
+            None
+        }
     }
 }
 

@@ -316,7 +316,7 @@ impl Network for TcpNetwork {
             let socket = UdpSocket::bind((any, 0)).ok()?;
             socket.connect(target).ok()?;
             let ip = socket.local_addr().ok()?.ip();
-            (!ip.is_unspecified()).then_some(ip)
+            if !ip.is_unspecified() { Some(ip) } else { None }
         })
     }
 }

@@ -88,7 +88,11 @@ fn leads(member: &dyn ControlPlane) -> Option<u64> {
     let confirmed = member
         .confirmed()
         .filter(|confirmation| confirmation.begun_ago < FRESH)?;
-    (leadership.is_leader && confirmed.term == leadership.term).then_some(confirmed.term)
+    if leadership.is_leader && confirmed.term == leadership.term {
+        Some(confirmed.term)
+    } else {
+        None
+    }
 }
 
 /// Waits for a confirmed leader in a term after `term` that all `members` know. Returns its
@@ -102,7 +106,11 @@ async fn leader_after(
         let mut leaders = members.iter().enumerate();
         let (at, now) = leaders.find_map(|(at, member)| Some((at, leads(&**member)?)))?;
         let known = |member: &Arc<dyn ControlPlane>| member.view().leadership.term == now;
-        (now > term && members.iter().all(known)).then_some((at, now))
+        if now > term && members.iter().all(known) {
+            Some((at, now))
+        } else {
+            None
+        }
     })
     .await
 }

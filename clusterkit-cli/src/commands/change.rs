@@ -96,10 +96,14 @@ pub(crate) fn cost(plan: &RebalanceDocument) -> Option<String> {
     let copies = plan.copies;
     let primaries = plan.primary_changes.len();
     let is_fewest = plan.minimum == Some(copies) && copies > 0;
-    let copies = (copies > 0).then(|| match copies {
-        1 => String::from("1 replica to copy"),
-        copies => format!("{copies} replicas to copy"),
-    });
+    let copies = if copies > 0 {
+        Some(match copies {
+            1 => String::from("1 replica to copy"),
+            copies => format!("{copies} replicas to copy"),
+        })
+    } else {
+        None
+    };
     let copies = copies.map(|text| {
         if is_fewest {
             text + " (the fewest possible)"
@@ -107,12 +111,20 @@ pub(crate) fn cost(plan: &RebalanceDocument) -> Option<String> {
             text
         }
     });
-    let primaries = (primaries > 0).then(|| match primaries {
-        1 => String::from("1 partition changes its primary"),
-        many => format!("{many} partitions change their primary"),
-    });
+    let primaries = if primaries > 0 {
+        Some(match primaries {
+            1 => String::from("1 partition changes its primary"),
+            many => format!("{many} partitions change their primary"),
+        })
+    } else {
+        None
+    };
     let parts: Vec<_> = [copies, primaries].into_iter().flatten().collect();
-    (!parts.is_empty()).then(|| parts.join(", "))
+    if !parts.is_empty() {
+        Some(parts.join(", "))
+    } else {
+        None
+    }
 }
 
 /// Describes what a plan moves.

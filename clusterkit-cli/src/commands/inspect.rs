@@ -61,7 +61,15 @@ pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answe
                 has_it.set(is_so.then_some(since));
                 let is_over = is_so && since.elapsed() >= lasting;
                 let reason = reason.borrow();
-                (!is_over).then(|| format!("{}: {}{reason}", status.state, escaped(&status.text)))
+                if !is_over {
+                    Some(format!(
+                        "{}: {}{reason}",
+                        status.state,
+                        escaped(&status.text)
+                    ))
+                } else {
+                    None
+                }
             };
             cluster.wait_until(fetch, left).await?
         }
@@ -354,7 +362,11 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeDetailDocument>, is_wide:
                 .intent
                 .as_ref()
                 .map(|announcement| format!("{} announced", announcement.intent));
-            let behind = (detail.behind > 0).then(|| format!("{} replicas behind", detail.behind));
+            let behind = if detail.behind > 0 {
+                Some(format!("{} replicas behind", detail.behind))
+            } else {
+                None
+            };
             let notes = [unhealthy, intent, behind].into_iter().flatten();
             row.extend([
                 node.address.clone(),

@@ -76,9 +76,11 @@ async fn desired_size(cluster: &Cluster) -> Option<String> {
     });
     let Some(workload) = read.ok()? else {
         // A deleted Deployment may be applied again, and its new pods then need the data.
-        return name
-            .starts_with("statefulset/")
-            .then(|| String::from("?size=0"));
+        return if name.starts_with("statefulset/") {
+            Some(String::from("?size=0"))
+        } else {
+            None
+        };
     };
     let surplus = workload.surplus(&cluster.member_ids().await)?.join(",");
     Some(format!(

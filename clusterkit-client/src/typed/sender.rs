@@ -85,6 +85,10 @@ impl Sender {
         let topology = self.shared.current();
         let primary = topology.primary(partition)?;
         let connection = Arc::clone(self.connections().get(&primary.raft_id)?);
-        connection.is_open().then_some(connection)
+        if connection.is_open() {
+            Some(connection)
+        } else {
+            None
+        }
     }
 }

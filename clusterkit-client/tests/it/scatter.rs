@@ -168,7 +168,7 @@ async fn a_write_is_repeated_only_where_it_had_no_effect() {
 async fn partitions_without_a_primary_fail_alone() {
     let (nodes, cluster, client) = spread().await;
     publish(&nodes, &cluster, 3, |partition| {
-        (partition > 1).then_some(2)
+        if partition > 1 { Some(2) } else { None }
     });
     soon(client.wait_for_epoch(Epoch(3))).await;
     let scatter = client.scatter_partitions().deadline(Duration::from_secs(1));

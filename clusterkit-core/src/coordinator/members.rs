@@ -126,9 +126,11 @@ impl Coordinator {
     pub(super) fn unannounced(&self, state: &ClusterState) -> Option<RaftId> {
         let me = self.detector.leading()?;
         let known = state.node(me)?.incarnation;
-        self.process
-            .is_some_and(|process| process != known)
-            .then_some(me)
+        if self.process.is_some_and(|process| process != known) {
+            Some(me)
+        } else {
+            None
+        }
     }
 
     /// Returns whether to mark down the previous process of this leader together with the silent

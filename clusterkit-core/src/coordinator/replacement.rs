@@ -156,9 +156,14 @@ impl Coordinator {
             // Only an operator gives up data that may be on a disk.
             let is_lost =
                 is_ephemeral && !node.has_durable_store() && blocks_partition(state, node.raft_id);
-            return is_lost.then(|| {
-                Duration::from_millis(state.config().repair_delay_ms).max(EPHEMERAL_FORGET_DELAY)
-            });
+            return if is_lost {
+                Some(
+                    Duration::from_millis(state.config().repair_delay_ms)
+                        .max(EPHEMERAL_FORGET_DELAY),
+                )
+            } else {
+                None
+            };
         }
         if is_ephemeral {
             return Some(EPHEMERAL_FORGET_DELAY.min(self.forget_delay));
@@ -166,7 +171,11 @@ impl Coordinator {
         if holds_back_upgrade(state, node) {
             return Some(Duration::ZERO);
         }
-        can_join_again(state, wall).then_some(self.forget_delay)
+        if can_join_again(state, wall) {
+            Some(self.forget_delay)
+        } else {
+            None
+        }
     }
 }
 

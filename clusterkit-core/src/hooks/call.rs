@@ -254,11 +254,23 @@ impl HookAcks {
     #[must_use]
     pub fn commands(self, node: RaftId, at: UnixMillis) -> Vec<Command> {
         let stages = self.synced;
-        let synced = (!stages.is_empty()).then_some(Command::Synced { node, stages, at });
+        let synced = if !stages.is_empty() {
+            Some(Command::Synced { node, stages, at })
+        } else {
+            None
+        };
         let stages = self.admitted;
-        let admitted = (!stages.is_empty()).then_some(Command::Admitted { node, stages, at });
+        let admitted = if !stages.is_empty() {
+            Some(Command::Admitted { node, stages, at })
+        } else {
+            None
+        };
         let stages = self.released;
-        let released = (!stages.is_empty()).then_some(Command::Released { node, stages, at });
+        let released = if !stages.is_empty() {
+            Some(Command::Released { node, stages, at })
+        } else {
+            None
+        };
         let answers = [synced, admitted, released].into_iter();
         answers.flatten().collect()
     }

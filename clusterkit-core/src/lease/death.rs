@@ -48,7 +48,11 @@ impl ProcessRecord {
         planted!(ProofFromOtherBoot => let is_same_boot = true);
         let is_same_file = (held.device, held.inode) == (self.lock.device, self.lock.inode);
         planted!(ProofFromCopy => let is_same_file = true);
-        (is_same_boot && is_same_file).then_some(&self.notice)
+        if is_same_boot && is_same_file {
+            Some(&self.notice)
+        } else {
+            None
+        }
     }
 }
 
@@ -74,11 +78,15 @@ impl LockId {
     #[must_use]
     pub fn new(boot: &str, device: u64, inode: u64) -> Option<Self> {
         let boot = String::from(boot.trim());
-        (!boot.is_empty()).then_some(Self {
-            boot,
-            device,
-            inode,
-        })
+        if !boot.is_empty() {
+            Some(Self {
+                boot,
+                device,
+                inode,
+            })
+        } else {
+            None
+        }
     }
 }
 

@@ -403,10 +403,14 @@ impl LeaseView {
     #[must_use]
     pub fn farewell(&self) -> Option<Farewell> {
         let leaves = self.ended && self.until.is_some();
-        leaves.then_some(Farewell {
-            incarnation: self.incarnation,
-            fence: self.fence,
-        })
+        if leaves {
+            Some(Farewell {
+                incarnation: self.incarnation,
+                fence: self.fence,
+            })
+        } else {
+            None
+        }
     }
 
     /// Returns the token of `partition` in `state`.

@@ -195,7 +195,11 @@ impl LoadBook {
         let members = || state.nodes().map(|node| node.raft_id);
         let nodes: Vec<RaftId> = members().filter(is_full).collect();
         let before = members().filter(|node| state.is_nearly_full(*node));
-        (!before.eq(nodes.iter().copied())).then_some(Command::SetNearlyFull { nodes, at })
+        if !before.eq(nodes.iter().copied()) {
+            Some(Command::SetNearlyFull { nodes, at })
+        } else {
+            None
+        }
     }
 
     /// Returns how full `node` would be with `more` additional bytes, in permille of its capacity.

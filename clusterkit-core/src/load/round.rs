@@ -133,7 +133,11 @@ impl Round {
             Some(Obstacle::Idle | Obstacle::FewSamples | Obstacle::SlowNode) => {}
             Some(_) => steps.clear(),
         }
-        (!steps.is_empty()).then(|| state.load_plan(steps, at))
+        if !steps.is_empty() {
+            Some(state.load_plan(steps, at))
+        } else {
+            None
+        }
     }
 }
 

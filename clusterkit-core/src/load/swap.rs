@@ -182,7 +182,11 @@ impl Balancer<'_> {
                 !record.is_member(to) && keeps_spread(self.state, record, from, to)
             })
         };
-        let offered = fits(heavy, from, to).then(|| self.movable(to));
+        let offered = if fits(heavy, from, to) {
+            Some(self.movable(to))
+        } else {
+            None
+        };
         offered
             .into_iter()
             .flatten()

@@ -62,6 +62,10 @@ impl Member {
             terms.wait = terms.wait.max(wait);
         }
         let at = time.wall;
-        (agreed != Some(terms)).then_some(Command::SetLeaseTerms { terms, at })
+        if agreed != Some(terms) {
+            Some(Command::SetLeaseTerms { terms, at })
+        } else {
+            None
+        }
     }
 }

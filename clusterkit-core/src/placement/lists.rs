@@ -37,7 +37,11 @@ pub(super) struct Cursor(u32);
 impl Cursor {
     /// Returns the item at the cursor, none at the end of the list.
     pub(super) fn item(self) -> Option<usize> {
-        (self.0 != GONE).then_some(self.0 as usize)
+        if self.0 != GONE {
+            Some(self.0 as usize)
+        } else {
+            None
+        }
     }
 }
 

@@ -151,8 +151,11 @@ impl<'a> Problem<'a> {
     pub(super) fn pinned_primary(&self, partition: usize) -> Option<u16> {
         let primary = self.input.current.primary(partition)?;
         let node = self.input.nodes.get(usize::from(primary))?;
-        (self.input.is_frozen(partition) && node.availability != Availability::Excluded)
-            .then_some(primary)
+        if self.input.is_frozen(partition) && node.availability != Availability::Excluded {
+            Some(primary)
+        } else {
+            None
+        }
     }
 }
 

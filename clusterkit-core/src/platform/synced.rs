@@ -47,8 +47,13 @@ pub fn unsynced(state: &ClusterState, me: RaftId, now: UnixMillis) -> Option<Str
     }
     let is_plan_due =
         state.plan_basis() != state.planned_basis() && state.wants_plan() && !is_protected;
-    (is_plan_due && state.node(me)?.takes_data())
-        .then(|| String::from("the cluster has not planned the replicas of this node yet"))
+    if is_plan_due && state.node(me)?.takes_data() {
+        Some(String::from(
+            "the cluster has not planned the replicas of this node yet",
+        ))
+    } else {
+        None
+    }
 }
 
 /// Returns why `me` must stop its rollout although it has been in sync: it cannot read what an
@@ -77,9 +82,13 @@ fn halted(
         .filter(|report| report.is_ephemeral)?;
     let count = report.halted.iter().filter(|id| is_counted(**id)).count();
     let replicas = counted(count, "replica");
-    (count > 0).then(|| {
-        format!("this node has halted {replicas}: roll out a build that can apply their entries")
-    })
+    if count > 0 {
+        Some(format!(
+            "this node has halted {replicas}: roll out a build that can apply their entries"
+        ))
+    } else {
+        None
+    }
 }
 
 fn has_source(state: &ClusterState, partition: &Partition) -> bool {

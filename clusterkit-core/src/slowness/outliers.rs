@@ -144,12 +144,16 @@ impl OutlierDetector {
         if let Some(slow) = state.live_slow_node() {
             self.count_quiet_time(state, slow.node, showing.contains(&slow.node));
             planted!(SlowNodeNeverReturns => return None);
-            return (self.quiet >= slow.quiet_time()).then_some(Command::MarkSlow {
-                node: slow.node,
-                resource: None,
-                promotions: Vec::new(),
-                at,
-            });
+            return if self.quiet >= slow.quiet_time() {
+                Some(Command::MarkSlow {
+                    node: slow.node,
+                    resource: None,
+                    promotions: Vec::new(),
+                    at,
+                })
+            } else {
+                None
+            };
         }
         self.quiet = Duration::ZERO;
         showing.into_iter().find_map(|node| {

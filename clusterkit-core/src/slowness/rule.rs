@@ -69,7 +69,11 @@ pub(super) fn diagnose(
     }
     let is_significant = seen[0].min(seen[1]) > 1
         && seen[0] + seen[1] >= LOSSES_MIN + LOSSES_FACTOR * among_witnesses;
-    (symptoms.len() >= LOSS_ROUNDS_MIN && is_significant).then_some(resource)
+    if symptoms.len() >= LOSS_ROUNDS_MIN && is_significant {
+        Some(resource)
+    } else {
+        None
+    }
 }
 
 /// Returns the resource in which `suspect` stands out in one round.
@@ -127,8 +131,11 @@ impl<'a> Comparison<'a> {
         } else if self.has_slow_network() == Some(true) {
             Some(Resource::Network)
         } else {
-            (losses.seen[0] + losses.seen[1] > 1 + FACTOR as usize * losses.among_witnesses)
-                .then_some(Resource::PacketLoss)
+            if losses.seen[0] + losses.seen[1] > 1 + FACTOR as usize * losses.among_witnesses {
+                Some(Resource::PacketLoss)
+            } else {
+                None
+            }
         }
     }
 

@@ -349,7 +349,11 @@ impl ClusterState {
         self.cluster = Some(cluster);
         self.config = config.clone();
         self.feature_level = spec.feature_level;
-        self.lease_terms = (spec.feature_level >= ALARMS).then(Default::default);
+        self.lease_terms = if spec.feature_level >= ALARMS {
+            Some(Default::default())
+        } else {
+            None
+        };
         self.gives_up_replicas = spec.feature_level >= LIVENESS;
         self.partitions = Partitions::unplaced(config.partition_count as usize);
         let mut change = Change::new(self, index, at, None);

@@ -103,7 +103,11 @@ impl Outage {
         } else {
             let (full, others) = state.full_replicas(id);
             let lacks_space = full > 0 && others < state.config().min_in_sync;
-            (lacks_space || state.is_disk_full(primary)).then_some(Self::FullDisk)
+            if lacks_space || state.is_disk_full(primary) {
+                Some(Self::FullDisk)
+            } else {
+                None
+            }
         }
     }
 }

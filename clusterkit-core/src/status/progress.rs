@@ -145,7 +145,11 @@ pub(super) fn last_applier(facts: &Facts<'_>) -> Vec<Finding> {
             .involved()
             .filter(|node| *node != primary.raft_id)
             .peekable();
-        (others.peek().is_some() && state.drops_last_applier(id, others)).then_some(primary)
+        if others.peek().is_some() && state.drops_last_applier(id, others) {
+            Some(primary)
+        } else {
+            None
+        }
     });
     Vec::from_iter(leaver.map(|leaver| {
         let cause = format!(

@@ -85,10 +85,12 @@ fn recovery(facts: &Facts<'_>) -> Option<String> {
     let silent_voters = voters.iter().filter(|voter| silent.contains(voter)).count();
     let nodes = silent.iter().filter_map(|node| facts.state.node(*node));
     let words = Vec::from_iter(nodes.map(|node| shell_word(node.id.as_str()))).join(" ");
-    (!words.is_empty() && !voters.is_empty() && silent_voters * 2 >= voters.len()).then(|| {
-        format!(
+    if !words.is_empty() && !voters.is_empty() && silent_voters * 2 >= voters.len() {
+        Some(format!(
             ". Only if those nodes and their disks are gone for good, run `clusterkit recover \
              {words}` on this node"
-        )
-    })
+        ))
+    } else {
+        None
+    }
 }

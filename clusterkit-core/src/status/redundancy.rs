@@ -84,7 +84,11 @@ pub(super) fn lost(facts: &Facts<'_>) -> Vec<Finding> {
     }));
     let takers = facts.takers;
     let factor = state.config().replication_factor as usize;
-    let replicas = (takers < factor).then(|| format!("{takers} of {factor} replicas"));
+    let replicas = if takers < factor {
+        Some(format!("{takers} of {factor} replicas"))
+    } else {
+        None
+    };
     let Some(first) = failed.iter().min_by_key(|node| node.status_since) else {
         return Vec::from_iter(replicas.and_then(|replicas| forgotten(facts, &replicas)));
     };
@@ -94,8 +98,12 @@ pub(super) fn lost(facts: &Facts<'_>) -> Vec<Finding> {
         .filter(|node| node.joined_at > first.status_since);
     let unreplaced = failed.len().saturating_sub(replacements.count());
     let tolerated = |members: usize| members.min(facts.local.max_voters).saturating_sub(1) / 2;
-    let voters = (!facts.votes.voters.is_empty() && tolerated(live) < tolerated(live + unreplaced))
-        .then(|| format!("{} that can vote", counted(live, "node")));
+    let voters = if !facts.votes.voters.is_empty() && tolerated(live) < tolerated(live + unreplaced)
+    {
+        Some(format!("{} that can vote", counted(live, "node")))
+    } else {
+        None
+    };
     let left: Vec<String> = replicas.into_iter().chain(voters).collect();
     Vec::from_iter((!left.is_empty()).then(|| {
         let cause = format!(

@@ -281,11 +281,15 @@ fn step(world: &mut World, step: Step) {
             let late = world.oracle.history.get(usize::from(a)).copied();
             late.and_then(|(node, id, stage)| {
                 let open = world.oracle.asked.get(&(node, id));
-                (open.is_none_or(|ask| ask.stage != stage)).then(|| Command::Synced {
-                    node,
-                    stages: vec![(id, stage), (id, stage)],
-                    at: AT,
-                })
+                if open.is_none_or(|ask| ask.stage != stage) {
+                    Some(Command::Synced {
+                        node,
+                        stages: vec![(id, stage), (id, stage)],
+                        at: AT,
+                    })
+                } else {
+                    None
+                }
             })
         }
         27 => Some(Command::Switch {

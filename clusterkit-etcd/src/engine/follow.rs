@@ -268,7 +268,11 @@ impl Follower {
                     && last.map_or(0, |entry| entry.mod_revision) == position.revision()
             }
         };
-        (!is_continued).then_some(Divergence::Reverted)
+        if !is_continued {
+            Some(Divergence::Reverted)
+        } else {
+            None
+        }
     }
 
     /// Returns the snapshot, if the retained entries do not continue the local state.

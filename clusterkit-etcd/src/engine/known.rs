@@ -142,14 +142,22 @@ impl Known {
     pub(super) fn exclusion(&self) -> Option<&'static str> {
         let me = self.me?;
         let Some(node) = self.state.node(me) else {
-            return (self.log.position.index >= me.0).then_some("this node is no longer a member");
+            return if self.log.position.index >= me.0 {
+                Some("this node is no longer a member")
+            } else {
+                None
+            };
         };
         let leader = self.log.leader.as_ref().map(|record| record.value);
         let leading = leader.filter(|record| record.member == self.me);
         let newest = leading.map_or(node.incarnation, |record| {
             record.incarnation.max(node.incarnation)
         });
-        (newest > self.incarnation).then_some("a newer process of this node is running")
+        if newest > self.incarnation {
+            Some("a newer process of this node is running")
+        } else {
+            None
+        }
     }
 
     pub(super) fn witness(&self) -> Option<&Witness> {

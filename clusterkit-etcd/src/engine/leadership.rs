@@ -65,10 +65,14 @@ impl Leadership {
     pub(super) fn confirmed(&self) -> Option<Confirmation> {
         let (term, begun) = (*lock(&self.confirmed))?;
         let leads = self.shared.known().leadership()?.value.term == term;
-        (leads && !self.shared.stop.is_cancelled()).then(|| Confirmation {
-            term,
-            begun_ago: clock::now() - begun,
-        })
+        if leads && !self.shared.stop.is_cancelled() {
+            Some(Confirmation {
+                term,
+                begun_ago: clock::now() - begun,
+            })
+        } else {
+            None
+        }
     }
 
     /// Takes part in the election. Never returns.
@@ -318,8 +322,12 @@ pub(super) async fn suspect(
 pub(super) fn if_current(shared: &Shared, record: &Stored<Leader>) -> Option<TxnRequest> {
     let known = shared.known();
     let leader = vec![holds(&shared.keys.leader, Some(record))];
-    (!known.is_halted()).then(|| TxnRequest {
-        compare: [shared.guard(&known), leader].concat(),
-        ..TxnRequest::default()
-    })
+    if !known.is_halted() {
+        Some(TxnRequest {
+            compare: [shared.guard(&known), leader].concat(),
+            ..TxnRequest::default()
+        })
+    } else {
+        None
+    }
 }

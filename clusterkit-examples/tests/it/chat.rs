@@ -30,7 +30,11 @@ impl Socket {
             stream.write_all(request.as_bytes()).await.ok()?;
             let mut head = String::new();
             while stream.read_line(&mut head).await.ok()? > 2 {}
-            head.starts_with("HTTP/1.1 101").then_some(Self(stream))
+            if head.starts_with("HTTP/1.1 101") {
+                Some(Self(stream))
+            } else {
+                None
+            }
         })
         .await
     }

@@ -134,7 +134,11 @@ pub fn encode_custom_data(state: &ClusterState) -> Bytes {
 pub fn decode_custom_data(mut encoded: Bytes) -> Option<BTreeMap<String, Bytes>> {
     let take_field = |encoded: &mut Bytes| {
         let length = usize::try_from(encoded.try_get_u32().ok()?).ok()?;
-        (length <= encoded.len()).then(|| encoded.split_to(length))
+        if length <= encoded.len() {
+            Some(encoded.split_to(length))
+        } else {
+            None
+        }
     };
     let mut entries = BTreeMap::new();
     while !encoded.is_empty() {

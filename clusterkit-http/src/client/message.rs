@@ -153,16 +153,18 @@ impl HttpRequest {
         }
         let method = self.method.as_str();
         let target = self.target.as_str();
-        frames
-            .request(
-                id,
-                method,
-                target,
-                &headers,
-                &self.body,
-                HEAD_BYTES + RPC_BODY_BYTES,
-            )
-            .then_some(id)
+        if frames.request(
+            id,
+            method,
+            target,
+            &headers,
+            &self.body,
+            HEAD_BYTES + RPC_BODY_BYTES,
+        ) {
+            Some(id)
+        } else {
+            None
+        }
     }
 
     pub(super) fn build(self, address: &str) -> Result<Message, HttpError> {

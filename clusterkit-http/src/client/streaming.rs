@@ -63,7 +63,11 @@ impl HttpClient {
                         .await?
                 }
             };
-            let guard = (!is_fresh).then(|| flush_guard(&pool));
+            let guard = if !is_fresh {
+                Some(flush_guard(&pool))
+            } else {
+                None
+            };
             is_sent.store(true, Ordering::Relaxed);
             match connection.begin(address, message).await {
                 Ok(response) => {

@@ -178,7 +178,11 @@ impl Endpoint {
     /// A [`Problem`] if the path contains an invalid value, for example an invalid node id.
     pub(super) fn resolve(path: &str) -> Result<Option<Self>, Problem> {
         if let Some(kind) = path.strip_prefix(PEER_PATH) {
-            let death = (kind == "death").then_some(Self::Death);
+            let death = if kind == "death" {
+                Some(Self::Death)
+            } else {
+                None
+            };
             return Ok(RpcKind::parse(kind).map(Self::Peer).or(death));
         }
         if let Some(key) = path.strip_prefix("/v1/data/")

@@ -58,19 +58,25 @@ impl LoopbackGuard {
             let is_same = is_same.is_some_and(|(site, host)| site.eq_ignore_ascii_case(host));
             let mut allowed = self.origins.iter();
             let is_allowed = is_same || allowed.any(|allowed| allowed.eq_ignore_ascii_case(origin));
-            return (!is_allowed).then(|| {
-                format!(
+            return if !is_allowed {
+                Some(format!(
                     "a web page of `{}` may not use this node: {ADVICE}",
                     escaped(origin)
-                )
-            });
+                ))
+            } else {
+                None
+            };
         }
         // A request for an image or a script has no `Origin`. Following a hyperlink is allowed,
         // because the linking page cannot read the response.
         let is_foreign = matches!(header("sec-fetch-site"), Some("cross-site" | "same-site"));
-        (is_foreign && header("sec-fetch-dest") != Some("document")).then(|| {
-            String::from("a web page of another origin may not embed what this node serves")
-        })
+        if is_foreign && header("sec-fetch-dest") != Some("document") {
+            Some(String::from(
+                "a web page of another origin may not embed what this node serves",
+            ))
+        } else {
+            None
+        }
     }
 
     fn is_own_name(&self, name: &str) -> bool {

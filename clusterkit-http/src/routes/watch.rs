@@ -389,7 +389,11 @@ async fn next_events(mut feed: Feed) -> Option<(Bytes, Feed)> {
         return None;
     }
     let Some(view) = view else {
-        return feed.reader.is_served().then_some((KEEP_ALIVE, feed));
+        return if feed.reader.is_served() {
+            Some((KEEP_ALIVE, feed))
+        } else {
+            None
+        };
     };
     let (events, missed) = view.state.events_after(feed.cursor);
     if missed {

@@ -130,7 +130,11 @@ pub trait Handler: Send + Sync + 'static {
     /// Returns the runtime on which to serve the link that the RPC `head` offers, or `None` if this
     /// handler declines the link.
     fn links_on(&self, head: &Request) -> Option<tokio::runtime::Handle> {
-        self.takes_link(head).then(tokio::runtime::Handle::current)
+        if self.takes_link(head) {
+            Some(tokio::runtime::Handle::current())
+        } else {
+            None
+        }
     }
 
     /// Returns the runtime on which to serve the shared links of forwarding nodes, or `None` if

@@ -61,8 +61,11 @@ impl Slots {
         let free = self.ordinary.free.available_permits();
         if let Some(permit) = self.ordinary.acquire_fairly(site).await {
             let usage = self.ordinary.track(self.service.usage(site, false));
-            let lifetime =
-                (free <= size / BRIEF_SHARE).then_some(self.service.limits().brief_timeout);
+            let lifetime = if free <= size / BRIEF_SHARE {
+                Some(self.service.limits().brief_timeout)
+            } else {
+                None
+            };
             return Some(Slot {
                 usage,
                 lifetime,

@@ -20,9 +20,13 @@ impl EventSource {
         let is_browser = method == hyper::Method::GET
             && headers.get(ACCEPT)? == "text/event-stream"
             && headers.get(CACHE_CONTROL)? == "no-cache";
-        is_browser.then(|| Self {
-            origin: headers.get(ORIGIN).cloned(),
-        })
+        if is_browser {
+            Some(Self {
+                origin: headers.get(ORIGIN).cloned(),
+            })
+        } else {
+            None
+        }
     }
 
     /// Returns a stream without events, which replaces a node's temporary refusal.

@@ -234,7 +234,11 @@ impl Backend for FakeNode {
 
     fn control(&self) -> Option<Arc<dyn ControlPlane>> {
         let control = Arc::clone(&self.control) as Arc<dyn ControlPlane>;
-        self.joined.load(Ordering::SeqCst).then_some(control)
+        if self.joined.load(Ordering::SeqCst) {
+            Some(control)
+        } else {
+            None
+        }
     }
 
     fn peer(&self) -> Arc<dyn PeerHandler> {
@@ -263,7 +267,11 @@ impl Backend for FakeNode {
             return Some("this node has not joined a cluster yet".into());
         };
         let leads = control.view().leadership.leader.is_some();
-        (!leads).then(|| "no leader is known".into())
+        if !leads {
+            Some("no leader is known".into())
+        } else {
+            None
+        }
     }
 
     fn unhealthy_because(&self) -> Option<String> {

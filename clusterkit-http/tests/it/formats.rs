@@ -36,8 +36,11 @@ fn variants(source: &str, name: &str) -> BTreeSet<String> {
     let variant = |line: &str| {
         let text = line.strip_prefix("    ")?;
         let name = text.split([' ', ',']).next()?;
-        text.starts_with(|c: char| c.is_ascii_uppercase())
-            .then(|| snake(name))
+        if text.starts_with(|c: char| c.is_ascii_uppercase()) {
+            Some(snake(name))
+        } else {
+            None
+        }
     };
     body.lines().filter_map(variant).collect()
 }

@@ -49,7 +49,11 @@ impl Handler for Owner {
 
     fn multiplexes_on(&self) -> Option<Handle> {
         self.upgrades.fetch_add(1, Ordering::SeqCst);
-        (!self.is_old).then(Handle::current)
+        if !self.is_old {
+            Some(Handle::current())
+        } else {
+            None
+        }
     }
 
     async fn handle(&self, request: Request) -> Response {
@@ -118,10 +122,11 @@ impl Pair {
     /// Sends concurrent requests. Returns the port if they have shared a connection.
     async fn burst(&self) -> Option<u16> {
         let ports = join_all((0..16).map(async |number| self.echo("/", &[number]).await)).await;
-        ports
-            .iter()
-            .all(|port| *port == ports[0])
-            .then_some(ports[0])
+        if ports.iter().all(|port| *port == ports[0]) {
+            Some(ports[0])
+        } else {
+            None
+        }
     }
 
     /// Returns the port of the multiplexed connection, once it is open.

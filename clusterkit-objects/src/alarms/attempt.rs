@@ -51,11 +51,15 @@ impl Attempt {
                     .insert(ring.object.clone(), ring.partition)
                     .is_none()
         });
-        has_begun.then(|| Self {
-            context: Arc::clone(context),
-            ring,
-            slot: Some(slot),
-        })
+        if has_begun {
+            Some(Self {
+                context: Arc::clone(context),
+                ring,
+                slot: Some(slot),
+            })
+        } else {
+            None
+        }
     }
 
     pub(super) async fn run(mut self) {

@@ -171,10 +171,14 @@ fn apply_change(
         let Receipt { found, version, .. } = decode(receipt);
         // A concurrent attempt that has read another version would give its client another
         // response.
-        return allows(&change, found.as_ref()).then_some(ObjectWritten {
-            version,
-            is_replay: true,
-        });
+        return if allows(&change, found.as_ref()) {
+            Some(ObjectWritten {
+                version,
+                is_replay: true,
+            })
+        } else {
+            None
+        };
     }
     let found: Option<Object> = data.get(object_key(object)).map(decode);
     if !allows(&change, found.as_ref()) {

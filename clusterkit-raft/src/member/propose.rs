@@ -161,7 +161,11 @@ impl Local {
     fn own_term(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        (metrics.current_leader == Some(self.options.raft_id.0)).then_some(metrics.current_term)
+        if metrics.current_leader == Some(self.options.raft_id.0) {
+            Some(metrics.current_term)
+        } else {
+            None
+        }
     }
 
     /// Returns the `Lead` command that records this leader in the state, as long as the state still

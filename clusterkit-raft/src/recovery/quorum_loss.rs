@@ -129,8 +129,13 @@ pub fn recover(
     let (term, committed) = progress(storage)?;
     let reason = match lost.iter().find(|node| answers(**node)) {
         Some(node) => Some(format!("member {node} was declared lost, but responds")),
-        None => (term > known || committed > last)
-            .then(|| String::from("the cluster has had a quorum since the order")),
+        None => {
+            if term > known || committed > last {
+                Some(String::from("the cluster has had a quorum since the order"))
+            } else {
+                None
+            }
+        }
     };
     if let Some(reason) = reason {
         tracing::warn!(reason, "the order to recover from quorum loss is dropped");

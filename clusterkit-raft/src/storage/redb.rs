@@ -582,7 +582,11 @@ fn seal(seed: u64, bytes: &[u8]) -> Vec<u8> {
 
 fn unseal(seed: u64, sealed: &[u8]) -> Option<&[u8]> {
     let (sum, bytes) = sealed.split_first_chunk::<SUM_BYTES>()?;
-    (u64::from_le_bytes(*sum) == xxh3_64_with_seed(bytes, seed)).then_some(bytes)
+    if u64::from_le_bytes(*sum) == xxh3_64_with_seed(bytes, seed) {
+        Some(bytes)
+    } else {
+        None
+    }
 }
 
 /// Runs `work` and turns a panic into an error. Damaged files can make redb panic.

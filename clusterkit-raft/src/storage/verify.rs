@@ -136,7 +136,7 @@ fn parts(offset: u64, length: usize) -> impl Iterator<Item = (u64, std::ops::Ran
         let part = to_index(PIECE - at % PIECE).min(length - done);
         let range = done..done + part;
         done += part;
-        (part > 0).then_some((at, range))
+        if part > 0 { Some((at, range)) } else { None }
     })
 }
 

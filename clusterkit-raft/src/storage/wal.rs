@@ -85,7 +85,11 @@ impl Recent {
                 _ => return None,
             };
         }
-        (batch.iter().map(WriteOp::size).sum::<usize>() <= BATCH_MAX_BYTES).then_some(record)
+        if batch.iter().map(WriteOp::size).sum::<usize>() <= BATCH_MAX_BYTES {
+            Some(record)
+        } else {
+            None
+        }
     }
 
     pub(super) fn add(&mut self, record: Self) {
@@ -252,7 +256,11 @@ fn encode_end(checkpoint: u64, next: u64) -> Vec<u8> {
 
 fn decode_end(bytes: &[u8]) -> Option<(u64, u64)> {
     let [checkpoint, next] = bytes.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
-    (encode_end(checkpoint, next) == bytes).then_some((checkpoint, next))
+    if encode_end(checkpoint, next) == bytes {
+        Some((checkpoint, next))
+    } else {
+        None
+    }
 }
 
 /// Returns the first bytes of the file, which tie it to its database.

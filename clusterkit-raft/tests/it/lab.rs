@@ -205,7 +205,7 @@ impl Lab {
                 .iter()
                 .all(|view| view.leadership.leader == Some(leader));
             let leads = self.members.get(&leader)?.view().leadership.is_leader;
-            (agreed && leads).then_some(leader)
+            if agreed && leads { Some(leader) } else { None }
         })
         .await
     }
@@ -219,7 +219,11 @@ impl Lab {
             let stats: Vec<_> = self.members.values().map(ControlPlane::stats).collect();
             let first = stats.first()?.voters.clone();
             let agreed = stats.iter().all(|stats| stats.voters == first);
-            (agreed && is_right(first.len())).then_some(first)
+            if agreed && is_right(first.len()) {
+                Some(first)
+            } else {
+                None
+            }
         })
         .await
     }

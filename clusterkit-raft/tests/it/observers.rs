@@ -65,7 +65,11 @@ impl Lab {
             let mut all = first.voters.iter().chain(&first.learners);
             let run = all.all(|id| self.members.contains_key(id));
             let counts = (first.voters.len(), first.learners.len()) == (voters, standbys);
-            (agreed && run && counts).then_some((first.voters, first.learners))
+            if agreed && run && counts {
+                Some((first.voters, first.learners))
+            } else {
+                None
+            }
         })
         .await
     }

@@ -57,9 +57,13 @@ impl Backups {
                 match view.unhealthy_reason(node) {
                     _ if !view.is_live(node) => Some(format!("{name} is down")),
                     Some(reason) => Some(format!("{name} reports: {reason}")),
-                    None => record
-                        .is_behind(node)
-                        .then(|| format!("{name} is catching up")),
+                    None => {
+                        if record.is_behind(node) {
+                            Some(format!("{name} is catching up"))
+                        } else {
+                            None
+                        }
+                    }
                 }
             })
             .peekable();
@@ -153,7 +157,11 @@ impl Backups {
             if !local.replica.is_primary_in(position.epoch) {
                 return Some(false);
             }
-            (local.replica.is_established() && self.is_whole(partition, local)).then_some(true)
+            if local.replica.is_established() && self.is_whole(partition, local) {
+                Some(true)
+            } else {
+                None
+            }
         });
         match committed.await {
             Some(true) => Ok(()),
@@ -209,9 +217,11 @@ impl Backups {
             let discarded = discarded.map_err(|error| backups.store_problem(partition, &error))?;
             let suspended = backups.partitions.update(partition, |local| {
                 let replica = &mut local.replica;
-                replica
-                    .accepts_replacement(position)
-                    .then(|| replica.suspend())
+                if replica.accepts_replacement(position) {
+                    Some(replica.suspend())
+                } else {
+                    None
+                }
             });
             suspended
                 .flatten()
@@ -284,7 +294,11 @@ impl Backups {
         let next_attempt = |local: &mut LocalPartition| {
             let accepts = local.replica.accepts_replacement(fallback);
             let position = if accepts { fallback } else { Position::START };
-            (!local.condition().is_complete() && is_reset(&local.replica)).then_some(position)
+            if !local.condition().is_complete() && is_reset(&local.replica) {
+                Some(position)
+            } else {
+                None
+            }
         };
         if partitions.peek(partition, next_attempt).flatten().is_none() {
             return Err(self.not_ready(partition));

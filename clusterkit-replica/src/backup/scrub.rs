@@ -105,7 +105,11 @@ impl Backups {
             .with_data(partition, shared, move |machine, _| {
                 machine.canonical_snapshot(partition).is_none()
             });
-        probing.await.ok()??.then(|| self.host.warn(CANNOT_COMPARE))
+        if probing.await.ok()?? {
+            Some(self.host.warn(CANNOT_COMPARE))
+        } else {
+            None
+        }
     }
 
     async fn scrub_replicas(&self, partition: PartitionId, transfer: u64) -> Result<(), Problem> {

@@ -251,9 +251,17 @@ impl Engine {
     ) -> Option<AnyAnswer> {
         let durable = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
             let is_primary = local.replica.is_primary_in(epoch);
-            (!is_primary || local.replica.is_durable(position)).then_some(is_primary)
+            if !is_primary || local.replica.is_durable(position) {
+                Some(is_primary)
+            } else {
+                None
+            }
         });
-        durable.await?.then(|| Box::new(()) as _)
+        if durable.await? {
+            Some(Box::new(()) as _)
+        } else {
+            None
+        }
     }
 
     /// Appends `ops` as the primary of `epoch`. Waits for reconciliation, disk space and write

@@ -75,7 +75,11 @@ impl Feeds {
                 changed,
             }
             .to_string();
-            (text.len() <= max_len && self.machine.bases.chain(base.key).is_some()).then_some(text)
+            if text.len() <= max_len && self.machine.bases.chain(base.key).is_some() {
+                Some(text)
+            } else {
+                None
+            }
         };
         if let Some(text) = base.as_deref().and_then(relative_to) {
             return Ok(text);
@@ -135,7 +139,11 @@ impl Feeds {
             let is_short = chain.len() < CHAIN_MAX && bytes < 3 * chain[0].text.len();
             let changed = cursor.changed_since(&last.cursor, cursor.positions.len() / 2)?;
             let is_young = node.wall().value().saturating_sub(last.key.stamp) < CHAIN_AGE_MAX_MS;
-            (is_short && is_young).then_some((last.key, changed))
+            if is_short && is_young {
+                Some((last.key, changed))
+            } else {
+                None
+            }
         });
         let (mut key, parent, text) = if let Some((parent, changed)) = child {
             (parent, Some(parent), changed.to_string())

@@ -61,7 +61,11 @@ impl Cursor {
                 changed.positions.push(*own);
             }
         }
-        (self.positions.len() == base.positions.len()).then_some(changed)
+        if self.positions.len() == base.positions.len() {
+            Some(changed)
+        } else {
+            None
+        }
     }
 
     /// Overwrites the positions of this cursor with those that `changed` has.
@@ -137,7 +141,11 @@ impl FromStr for Cursor {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let cursor = (text.len() <= TEXT_MAX_BYTES).then(|| Self::decode(text.trim()));
+        let cursor = if text.len() <= TEXT_MAX_BYTES {
+            Some(Self::decode(text.trim()))
+        } else {
+            None
+        };
         let limit = "the whole text of a cursor of this change feed";
         cursor
             .flatten()
@@ -205,7 +213,11 @@ fn decode_key(text: &str) -> Option<BaseKey> {
         home: PartitionId(rest.try_get_u32().ok()?),
         hash: rest.try_get_u64().ok()?,
     };
-    (rest.is_empty() && checksum(content) == *sum).then_some(key)
+    if rest.is_empty() && checksum(content) == *sum {
+        Some(key)
+    } else {
+        None
+    }
 }
 
 pub(crate) fn checksum(content: &[u8]) -> [u8; 4] {

@@ -167,7 +167,11 @@ where
     {
         return Ok(change);
     }
-    let answer = (!record.answer.is_empty()).then(|| value::decode("answer", &record.answer));
+    let answer = if !record.answer.is_empty() {
+        Some(value::decode("answer", &record.answer))
+    } else {
+        None
+    };
     let change = Arc::new(ChangeEvent {
         partition,
         position: record.at,

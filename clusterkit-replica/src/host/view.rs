@@ -90,7 +90,11 @@ impl<'a> ClusterView<'a> {
     /// Returns the id of this node, if this view already knows the current incarnation of the node.
     pub(crate) fn me(&self) -> Option<RaftId> {
         let me = self.own_record()?;
-        (me.incarnation == self.node.incarnation()).then_some(me.raft_id)
+        if me.incarnation == self.node.incarnation() {
+            Some(me.raft_id)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn node(&self, node: RaftId) -> Option<&Arc<Node>> {
@@ -121,10 +125,11 @@ impl<'a> ClusterView<'a> {
     /// Returns since when `node` has been leaving the cluster, if it is live.
     pub(crate) fn leaving_since(&self, node: RaftId) -> Option<UnixMillis> {
         let node = self.node(node).filter(|node| node.status.is_live())?;
-        self.state()
-            .departure(node)
-            .is_leaving()
-            .then_some(node.status_since)
+        if self.state().departure(node).is_leaving() {
+            Some(node.status_since)
+        } else {
+            None
+        }
     }
 
     fn has_deadline(&self, node: RaftId) -> bool {

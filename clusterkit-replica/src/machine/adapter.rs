@@ -234,7 +234,11 @@ impl<S: Store> Adapter<S> {
             }
         }
         due.encoded = encoded.filter(|_| due.needs_encoded).map(copy_record);
-        due.answer = due.writer.is_some().then(|| Box::new(answer) as _);
+        due.answer = if due.writer.is_some() {
+            Some(Box::new(answer) as _)
+        } else {
+            None
+        };
     }
 
     /// Converts the data to a new version, if `due` is an upgrade entry.

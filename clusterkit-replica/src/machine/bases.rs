@@ -98,7 +98,11 @@ impl Bases {
         let ancestors = successors(segments.get(&key), |child| segments.get(&child.parent?));
         let mut chain: Vec<_> = ancestors.take(CHAIN_MAX).cloned().collect();
         chain.reverse();
-        chain.first()?.parent.is_none().then_some(chain)
+        if chain.first()?.parent.is_none() {
+            Some(chain)
+        } else {
+            None
+        }
     }
 
     /// Returns the stamp for a new chain. It is the highest one even if another node's clock is

@@ -100,7 +100,11 @@ impl Inherited {
     fn get(&self, id: IdHash) -> Option<Remembered> {
         let writes = &self.page.writes;
         let write = writes[..writes.partition_point(|write| write.id <= id)].last()?;
-        (write.id == id && write.time >= self.oldest).then(|| write.clone())
+        if write.id == id && write.time >= self.oldest {
+            Some(write.clone())
+        } else {
+            None
+        }
     }
 }
 

@@ -45,7 +45,11 @@ impl Machine {
     /// Returns `None` if this build has no such operation.
     pub(crate) fn kind_named(&self, name: &OpName) -> Option<OpKind> {
         let kind = self.kind_of_variant(self.index_of(&name.state).ok()?, name.variant.as_deref());
-        (kind.variant.is_some() == name.variant.is_some()).then_some(kind)
+        if kind.variant.is_some() == name.variant.is_some() {
+            Some(kind)
+        } else {
+            None
+        }
     }
 
     /// Returns why the operation with these `bytes` is refused, if it is.

@@ -34,6 +34,10 @@ impl Outbox {
 
     pub(super) fn unresponsive_since(&self) -> Option<Instant> {
         let nanos = self.requested_at.load(Ordering::Relaxed);
-        (nanos != RESPONSIVE).then(|| Instant::from_nanos(nanos))
+        if nanos != RESPONSIVE {
+            Some(Instant::from_nanos(nanos))
+        } else {
+            None
+        }
     }
 }

@@ -87,7 +87,11 @@ impl Window {
         let pays = self.response_time >= QUICK && self.failing_since.is_none();
         let spacing = SPACING_MIN.max(self.response_time / REQUESTS_MAX);
         let earliest = self.backoff_until.max(self.fast_until);
-        (has_room && pays).then(|| earliest.max(last_sent_at + spacing))
+        if has_room && pays {
+            Some(earliest.max(last_sent_at + spacing))
+        } else {
+            None
+        }
     }
 
     pub(crate) fn begin(&mut self, size: BatchSize, now: Instant) {

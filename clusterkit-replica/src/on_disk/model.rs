@@ -64,10 +64,20 @@ impl DiskState for Op {
                 None
             }
             Self::Get(key) => data.get(&key).map(|value| (key, value)),
-            Self::Delete(key) => data.delete(&key).then_some((key, Vec::new())),
+            Self::Delete(key) => {
+                if data.delete(&key) {
+                    Some((key, Vec::new()))
+                } else {
+                    None
+                }
+            }
             Self::Pop(start) => {
                 let first = data.scan_from(start).next()?;
-                data.delete(&first.0).then_some(first)
+                if data.delete(&first.0) {
+                    Some(first)
+                } else {
+                    None
+                }
             }
         }
     }

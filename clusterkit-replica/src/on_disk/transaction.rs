@@ -66,7 +66,11 @@ impl<'a> Transaction<'a> {
         let answer = catch_unwind(AssertUnwindSafe(|| apply(self)));
         planted!(StorePanicIsSkipped if self.failure.take().is_some() =>
             resume_unwind(Box::new(())));
-        (!self.has_failed()).then(|| answer.unwrap_or_else(|panic| resume_unwind(panic)))
+        if !self.has_failed() {
+            Some(answer.unwrap_or_else(|panic| resume_unwind(panic)))
+        } else {
+            None
+        }
     }
 
     /// Ends an operation, and discards its changes unless `is_kept` is true. Returns a hash of what

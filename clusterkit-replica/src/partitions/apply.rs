@@ -235,7 +235,11 @@ impl Partitions {
                 batch.bytes += due.record().len();
                 batch.entries.push(due);
             }
-            batch.log_end = local.replica.is_primary().then(|| local.replica.last());
+            batch.log_end = if local.replica.is_primary() {
+                Some(local.replica.last())
+            } else {
+                None
+            };
             batch.had_timer = local.timing.is_some();
         });
         Ok(batch)

@@ -134,16 +134,19 @@ impl Partitions {
         let disk = self.disk.as_ref();
         let mebibytes = disk.map_or(0, |disk| disk.ballast.awaited_bytes() >> 20);
         let is_spent = mebibytes > 0;
-        let notice = is_spent.then(|| {
-            Notice::new(
+        let notice =
+            if is_spent {
+                Some(Notice::new(
                 "disk_nearly_full",
                 "the disk has filled up, and the node lives on the space that it had reserved",
             )
             .with_next(format!(
                 "stop what fills the disk, and free or add space until {mebibytes} MiB are \
                  available"
-            ))
-        });
+            )))
+            } else {
+                None
+            };
         self.host
             .handle()
             .report("ballast", notice.map(LocalFinding::Notice));

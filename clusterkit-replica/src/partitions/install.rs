@@ -120,7 +120,11 @@ impl Partitions {
         let replacing = Arc::clone(&locks.replacing).lock_owned().await;
         let exclusive = Arc::clone(&locks.data).write_owned().await;
         let begun = self.update(partition, |local| {
-            is_due(&local.replica).then(|| self.reset_to_snapshot(partition, local, &mut data))
+            if is_due(&local.replica) {
+                Some(self.reset_to_snapshot(partition, local, &mut data))
+            } else {
+                None
+            }
         });
         begun.flatten().ok_or(NOT_NEEDED)?;
         let partitions = Arc::clone(self);

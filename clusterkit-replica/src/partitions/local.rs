@@ -251,8 +251,11 @@ impl LocalPartition {
     pub(crate) fn read_index(&self) -> Option<Position> {
         let applied = self.replica.applied();
         let seq = applied.seq.max(self.last_abandoned());
-        (self.replica.is_established() && self.condition().is_complete())
-            .then_some(Position { seq, ..applied })
+        if self.replica.is_established() && self.condition().is_complete() {
+            Some(Position { seq, ..applied })
+        } else {
+            None
+        }
     }
 
     /// Gives the replica its assignment in `view`, unless it has seen that view or a newer one.

@@ -215,7 +215,11 @@ impl Partitions {
         local.condition().assert_fits(&local.replica);
         if let Some(disk) = &self.disk {
             let current = local.replica.quorum();
-            let change = (current != quorum).then_some(Change::Quorum(partition, current));
+            let change = if current != quorum {
+                Some(Change::Quorum(partition, current))
+            } else {
+                None
+            };
             if std::mem::take(&mut local.defers_fsync) {
                 disk.stage(partition, &mut local.replica, change);
             } else {

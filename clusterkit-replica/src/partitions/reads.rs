@@ -45,7 +45,11 @@ impl Partitions {
                 replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))
             };
             // Another node may have become the primary.
-            (is_ready || replica.epoch() > epoch).then(|| is_ready.then(|| replica.applied()))
+            if is_ready || replica.epoch() > epoch {
+                Some(is_ready.then(|| replica.applied()))
+            } else {
+                None
+            }
         };
         // Most reads find a replica that has seen the current view, and need neither an update nor
         // a timer.

@@ -194,7 +194,11 @@ impl Space {
         } else {
             (self.headroom() + self.claimed + garbage) / 2
         };
-        (self.available < UNLIMITED).then(|| room.max(0).unsigned_abs())
+        if self.available < UNLIMITED {
+            Some(room.max(0).unsigned_abs())
+        } else {
+            None
+        }
     }
 
     pub(crate) fn set_buffer_capacity(&mut self, bytes: usize) {

@@ -52,7 +52,11 @@ impl End {
             number,
             offset,
         };
-        (end.encode() == bytes).then_some(end)
+        if end.encode() == bytes {
+            Some(end)
+        } else {
+            None
+        }
     }
 }
 

@@ -188,11 +188,19 @@ impl Checks {
         self.compared.1 = self.compared.1.max(seq);
         let has_effects = effect != 0 && theirs.2 != 0;
         let trigger = if has_effects {
-            (effect != theirs.2).then_some(Trigger::Effect(own.kind))
+            if effect != theirs.2 {
+                Some(Trigger::Effect(own.kind))
+            } else {
+                None
+            }
         } else if (answer ^ theirs.1) & SHAPE_BITS != 0 {
             Some(Trigger::Shape(own.kind))
         } else {
-            (answer != theirs.1).then_some(Trigger::Answer(own.kind))
+            if answer != theirs.1 {
+                Some(Trigger::Answer(own.kind))
+            } else {
+                None
+            }
         };
         let Some(trigger) = trigger else {
             if is_next && has_effects && self.mismatches.is_empty() {

@@ -124,7 +124,11 @@ impl Log {
         let last = self.last().seq;
         debug_assert!(after <= last, "the WAL would miss a truncation");
         self.submitted = last;
-        (last > after).then(|| (after, self.slice(after, usize::MAX)))
+        if last > after {
+            Some((after, self.slice(after, usize::MAX)))
+        } else {
+            None
+        }
     }
 
     /// Makes [`Self::take_unpersisted`] return the entries after `seq` again.
@@ -295,7 +299,13 @@ impl Log {
         let mut known = self.epoch_ends.iter().copied().chain(retained);
         match known.rfind(|known| known.epoch <= position.epoch) {
             Some(end) => Some(position <= end),
-            None => (self.last().seq < position.seq).then_some(false),
+            None => {
+                if self.last().seq < position.seq {
+                    Some(false)
+                } else {
+                    None
+                }
+            }
         }
     }
 

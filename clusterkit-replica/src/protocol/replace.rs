@@ -24,10 +24,14 @@ impl ReplicaState {
     /// suspend its role now.
     pub(crate) fn replacement_position(&self, seq: u64) -> Option<Position> {
         let is_ready = self.is_established() && self.assignment.catching_up.is_empty();
-        is_ready.then(|| Position {
-            epoch: self.assignment.epoch,
-            seq: self.log.last().seq.max(seq) + 1,
-        })
+        if is_ready {
+            Some(Position {
+                epoch: self.assignment.epoch,
+                seq: self.log.last().seq.max(seq) + 1,
+            })
+        } else {
+            None
+        }
     }
 
     /// Returns whether this replica may install the snapshot that a primary has given `position`.

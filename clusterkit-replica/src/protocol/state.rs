@@ -340,8 +340,11 @@ impl ReplicaState {
     /// Returns about `max_bytes` of the entries after `position`, or `None` if the log does not
     /// contain `position`.
     pub(crate) fn entries_after(&self, position: Position, max_bytes: usize) -> Option<Vec<Entry>> {
-        self.log_contains(position)
-            .then(|| self.log.slice(position.seq, max_bytes))
+        if self.log_contains(position) {
+            Some(self.log.slice(position.seq, max_bytes))
+        } else {
+            None
+        }
     }
 
     /// Returns the operations after the applied position.

@@ -185,8 +185,11 @@ impl Replication {
         let next_bytes = partitions.peek(partition, |local| local.refused_bytes);
         let has_space = partitions.has_space_for_entries(partition, next_bytes.unwrap_or(0).max(1));
         let positions = partitions.update(partition, |local| {
-            (has_space && !local.condition().needs_snapshot())
-                .then(|| local.replica.applied_and_last())
+            if has_space && !local.condition().needs_snapshot() {
+                Some(local.replica.applied_and_last())
+            } else {
+                None
+            }
         });
         // Only the first transfer is paced: if the primary's log has outrun one snapshot, it would
         // outrun the next snapshot at the same pace.
@@ -232,7 +235,11 @@ impl Replication {
                 return Err("the replica is unfit for the ISR".into());
             }
             let current = partitions.update(partition, |local| {
-                (local.replica.epoch() == epoch).then(|| local.replica.applied_and_last())
+                if local.replica.epoch() == epoch {
+                    Some(local.replica.applied_and_last())
+                } else {
+                    None
+                }
             });
             let current = current.flatten().ok_or(REPLACED)?;
             if current != positions {
@@ -272,8 +279,11 @@ impl Replication {
                     let rests = local.replica.epoch() <= epoch
                         && local.condition().counts_as_synced()
                         && self.is_bypassed(partition);
-                    (is_admitted || !rests)
-                        .then_some(is_admitted || !local.condition().counts_as_synced())
+                    if is_admitted || !rests {
+                        Some(is_admitted || !local.condition().counts_as_synced())
+                    } else {
+                        None
+                    }
                 });
             match ended.await {
                 None if last() != before => {}

@@ -128,10 +128,11 @@ impl Replication {
             }
             Request::HasPassed(partition, epoch, position) => {
                 let found = self.partitions.update(partition, |local| {
-                    local
-                        .replica
-                        .is_primary_in(epoch)
-                        .then(|| local.replica.has_passed(position))
+                    if local.replica.is_primary_in(epoch) {
+                        Some(local.replica.has_passed(position))
+                    } else {
+                        None
+                    }
                 });
                 found.flatten().map_or(
                     Response::NotFollowed(NotFollowed::NotPrimary),

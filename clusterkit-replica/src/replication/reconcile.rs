@@ -105,9 +105,11 @@ impl Reconciliation {
             .filter(|node| !record.has_lost_data(*node))
             .count();
         let known_loss = view.last_loss(self.partition).map(|loss| loss.epoch);
-        replica
-            .has_unrecorded_loss(keepers, known_loss)
-            .then_some(Obstacle::Loss)
+        if replica.has_unrecorded_loss(keepers, known_loss) {
+            Some(Obstacle::Loss)
+        } else {
+            None
+        }
     }
 
     /// Returns whether `replica` still waits for this reconciliation.
@@ -151,10 +153,11 @@ impl Replication {
             let me = view.own_record().map(|me| me.raft_id);
             let due = due.into_iter().filter_map(|partition| {
                 let may_lack = self.partitions.peek(partition, |local| {
-                    local
-                        .replica
-                        .needs_reconciliation()
-                        .then(|| local.replica.may_lack())
+                    if local.replica.needs_reconciliation() {
+                        Some(local.replica.may_lack())
+                    } else {
+                        None
+                    }
                 });
                 Reconciliation::of(partition, &view, me, may_lack?? > 0)
             });
@@ -348,8 +351,11 @@ impl Replication {
             self.adopt_log(reconciliation, last, node).await?;
         }
         let finished = self.partitions.update(partition, |local| {
-            (reconciliation.is_due(&local.replica) && has_all(local))
-                .then(|| local.replica.finish_reconciliation())
+            if reconciliation.is_due(&local.replica) && has_all(local) {
+                Some(local.replica.finish_reconciliation())
+            } else {
+                None
+            }
         });
         Ok(finished.flatten().ok_or(CHANGED)?)
     }
@@ -363,10 +369,11 @@ impl Replication {
     ) -> Result<(), StoreError> {
         let partition = reconciliation.partition;
         let positions = self.partitions.peek(partition, |local| {
-            local
-                .condition()
-                .is_complete()
-                .then(|| local.replica.applied_and_last())
+            if local.condition().is_complete() {
+                Some(local.replica.applied_and_last())
+            } else {
+                None
+            }
         });
         // The positions that both logs may have, the best one first.
         let shared = positions.flatten().map(|(applied, last)| [last, applied]);

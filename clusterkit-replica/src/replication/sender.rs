@@ -141,7 +141,11 @@ impl Replication {
             let stranded = self.partitions.update(partition, |local| {
                 let epoch = local.replica.epoch();
                 let can_continue = local.replica.handle_reply(node, sent, reply, now);
-                (!can_continue).then(|| (partition, epoch, local.replica.applied()))
+                if !can_continue {
+                    Some((partition, epoch, local.replica.applied()))
+                } else {
+                    None
+                }
             });
             need_snapshot.extend(stranded.flatten());
         }

@@ -41,7 +41,11 @@ struct Usage {
 fn oldest_beyond_share(transfers: &[Usage], receiver: RaftId) -> Option<Key> {
     let own = || transfers.iter().filter(|usage| usage.key.1 == receiver);
     let oldest = own().min_by_key(|usage| usage.requested_at)?;
-    (own().count() >= FETCHES_MAX).then_some(oldest.key)
+    if own().count() >= FETCHES_MAX {
+        Some(oldest.key)
+    } else {
+        None
+    }
 }
 
 /// Returns whether a transfer to `receiver` may begin. The pages of the active transfers may take

@@ -112,8 +112,11 @@ impl Batch {
             };
             // A client with a token cannot name another caller.
             let caller = self.replies.caller().map_or(named, str::as_bytes);
-            let sent = (!request_id.is_empty())
-                .then(|| sent.unwrap_or_else(|| InputHash::of_bytes(handler.name, input)));
+            let sent = if !request_id.is_empty() {
+                Some(sent.unwrap_or_else(|| InputHash::of_bytes(handler.name, input)))
+            } else {
+                None
+            };
             let Prepared {
                 record,
                 version,

@@ -144,7 +144,11 @@ fn ignored_member(body: &str, again: &str, is_same: &dyn Fn(&str) -> bool) -> Op
                 &body[start + member.value.len()..],
             ]
             .concat();
-            found = is_same(&probe).then(|| member.path.to_owned());
+            found = if is_same(&probe) {
+                Some(member.path.to_owned())
+            } else {
+                None
+            };
         }
     });
     found

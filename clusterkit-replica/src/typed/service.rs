@@ -163,7 +163,11 @@ impl Service {
         answer.shrink_to_fit();
         let others = self.0.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
         let unsent = Unsent(answer, Arc::clone(&self.0.unsent_bytes));
-        (others == 0 || others + bytes <= limit).then(|| Bytes::from_owner(unsent))
+        if others == 0 || others + bytes <= limit {
+            Some(Bytes::from_owner(unsent))
+        } else {
+            None
+        }
     }
 }
 

@@ -75,7 +75,11 @@ impl Store for Appended {
     }
 
     fn failure(&self) -> Option<String> {
-        (self.1 == Bug::Fails).then(|| "no such table".into())
+        if self.1 == Bug::Fails {
+            Some("no such table".into())
+        } else {
+            None
+        }
     }
 
     fn apply(&self, partition: PartitionId, write: Write<u8>) -> u32 {

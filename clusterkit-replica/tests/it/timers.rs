@@ -129,7 +129,11 @@ impl<const COUNT: u64> State for Backlog<COUNT> {
     }
 
     fn next_timer(&self) -> Option<(UnixMillis, u64)> {
-        (self.fired < COUNT).then_some((UnixMillis(1), self.fired))
+        if self.fired < COUNT {
+            Some((UnixMillis(1), self.fired))
+        } else {
+            None
+        }
     }
 
     fn due_timers(&self, _now: UnixMillis, limit: usize) -> Vec<u64> {

@@ -188,7 +188,11 @@ pub(crate) async fn crash<T: State>(node: Node<T>, directory: &Path) {
     let wal = eventually(async || {
         let wal = std::fs::read(&path).unwrap();
         let text = String::from_utf8_lossy(&wal).into_owned();
-        (text.rfind("Results") > text.rfind("Log")).then_some(wal)
+        if text.rfind("Results") > text.rfind("Log") {
+            Some(wal)
+        } else {
+            None
+        }
     })
     .await;
     node.shutdown().await;

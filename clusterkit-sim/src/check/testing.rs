@@ -90,7 +90,11 @@ fn plan(rng: &mut Rng, shape: Shape, client: u32, number: u64, now: u64) -> Plan
     let (outcome, effect, to) = match rng.below(10) {
         0 if shape.is_lossy => (Outcome::Failed, None, Some(end)),
         1 if shape.is_lossy && !is_read => {
-            let late = rng.chance(500).then(|| now + rng.within(1..=80));
+            let late = if rng.chance(500) {
+                Some(now + rng.within(1..=80))
+            } else {
+                None
+            };
             (Outcome::Unknown, late, rng.chance(700).then_some(end))
         }
         _ => {

@@ -426,7 +426,11 @@ impl State {
             return Some(self.rng.duration(self.sync_takes.clone()));
         }
         // `pending_latency` extends this duration to the end of the hang.
-        (!self.hangs_for.is_zero()).then_some(Duration::ZERO)
+        if !self.hangs_for.is_zero() {
+            Some(Duration::ZERO)
+        } else {
+            None
+        }
     }
 }
 

@@ -184,7 +184,11 @@ impl Durability {
                 let is_given_up = given_up.any(|entry| {
                     entry.0 == node && entry.1.is_none_or(|partition| partition == id)
                 });
-                (!is_given_up && !self.destroyed.contains(&node)).then_some(node)
+                if !is_given_up && !self.destroyed.contains(&node) {
+                    Some(node)
+                } else {
+                    None
+                }
             };
             let counted = || partition.members();
             let holds = |node: u32| counted().any(|member| intact(member) == Some(node));
@@ -289,7 +293,11 @@ impl Excuses {
         } else {
             Cause::MemoryLoss
         };
-        (!self.lost.is_empty()).then_some(cause)
+        if !self.lost.is_empty() {
+            Some(cause)
+        } else {
+            None
+        }
     }
 
     /// Returns why `partition` may have lost writes, if it may have.

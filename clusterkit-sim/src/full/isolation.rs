@@ -101,7 +101,10 @@ fn waiting_move(state: &ClusterState, sick: Option<RaftId>) -> Option<String> {
             .iter()
             .chain(partition.leaving())
             .chain(&partition.primary);
-        (!newcomers.is_empty() && needed.all(|node| Some(*node) != sick))
-            .then(|| format!("partition {id} is still not on {newcomers:?}"))
+        if !newcomers.is_empty() && needed.all(|node| Some(*node) != sick) {
+            Some(format!("partition {id} is still not on {newcomers:?}"))
+        } else {
+            None
+        }
     })
 }

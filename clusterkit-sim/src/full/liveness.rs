@@ -222,8 +222,11 @@ impl World {
             let is_drained = state
                 .nodes()
                 .any(|node| node.status.is_live() && !node.takes_data());
-            (is_drained && takers(state) < state.config().min_in_sync as usize)
-                .then_some(Cause::TooFewNodes)
+            if is_drained && takers(state) < state.config().min_in_sync as usize {
+                Some(Cause::TooFewNodes)
+            } else {
+                None
+            }
         }
     }
 

@@ -171,10 +171,14 @@ impl World {
         let surplus = pods.get(wanted..).unwrap_or_default();
         // Argo Rollouts runs the pods of a Deployment whose size stays zero.
         let is_adopted = platform == Platform::Deployment && self.rng.split("rollouts").chance(500);
-        let desired = is_adopted.then(|| DesiredSize {
-            nodes: 0,
-            surplus: Vec::new(),
-        });
+        let desired = if is_adopted {
+            Some(DesiredSize {
+                nodes: 0,
+                surplus: Vec::new(),
+            })
+        } else {
+            None
+        };
         for &index in surplus {
             self.delete_pod_towards(platform, index, desired.clone());
         }

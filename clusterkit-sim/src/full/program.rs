@@ -424,8 +424,11 @@ impl Process {
     /// Returns whether its pod has the new build, if it belongs to a Deployment.
     #[doc(hidden)]
     pub fn is_upgraded(&self) -> Option<bool> {
-        (self.shared.platform == Some(Platform::Deployment))
-            .then(|| self.shared.upgraded().contains(&self.number))
+        if self.shared.platform == Some(Platform::Deployment) {
+            Some(self.shared.upgraded().contains(&self.number))
+        } else {
+            None
+        }
     }
 
     /// As [`SimClient::is_closing`].

@@ -95,10 +95,14 @@ impl SlowFault {
         };
         let is_alone =
             fault.lasts() >= Some(UNDISTURBED) && others.all(|other| other.at >= *at + UNDISTURBED);
-        (is_alone && node > 0 && faults.has(FaultKind::DefaultProfile)).then_some(Self {
-            at: *at,
-            node,
-            resource,
-        })
+        if is_alone && node > 0 && faults.has(FaultKind::DefaultProfile) {
+            Some(Self {
+                at: *at,
+                node,
+                resource,
+            })
+        } else {
+            None
+        }
     }
 }

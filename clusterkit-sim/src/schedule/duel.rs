@@ -200,7 +200,11 @@ impl Drawing<'_> {
         let outward = self.rng.chance(500);
         // Sometimes another node is cut off together with the victim, so that the two form a
         // minority.
-        let companion = self.rng.chance(300).then(|| self.node());
+        let companion = if self.rng.chance(300) {
+            Some(self.node())
+        } else {
+            None
+        };
         let lasts = if stands {
             lasts + self.leases(0, 100)
         } else {

@@ -62,7 +62,11 @@ impl FaultSchedule {
             |end: Duration| self.is_alone(leader, others, end.saturating_sub(timing.lease), end);
         // A node that is still cut off is silent now, too.
         let is_back = !self.is_cut(leader, node, now, now);
-        (is_back && lately.any(was_alone)).then_some(UNCONFIRMED)
+        if is_back && lately.any(was_alone) {
+            Some(UNCONFIRMED)
+        } else {
+            None
+        }
     }
 
     /// Returns true if `node` was cut off from each of `others` for the whole time.

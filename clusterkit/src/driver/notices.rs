@@ -55,11 +55,15 @@ impl Inner {
     }
 
     fn show_starvation(&self, age: Duration) {
-        let notice = (age >= STARVED_SHOWN_AFTER).then(|| {
-            Notice::new("cpu", format!("{} is starved of CPU", self.local.spec.id))
-                .since(earlier(self.clock.wall(), age))
-                .with_next("reserve cores for it, or raise its CPU limit")
-        });
+        let notice = if age >= STARVED_SHOWN_AFTER {
+            Some(
+                Notice::new("cpu", format!("{} is starved of CPU", self.local.spec.id))
+                    .since(earlier(self.clock.wall(), age))
+                    .with_next("reserve cores for it, or raise its CPU limit"),
+            )
+        } else {
+            None
+        };
         self.notices.set("cpu", notice);
     }
 
@@ -110,7 +114,11 @@ impl Inner {
                 );
                 self.notices.show(notice, now..now + DROPPED_SHOWN_FOR);
             }
-            starved_since = self.is_starved().then(|| starved_since.unwrap_or(now));
+            starved_since = if self.is_starved() {
+                Some(starved_since.unwrap_or(now))
+            } else {
+                None
+            };
             self.show_starvation(now.saturating_since(starved_since.unwrap_or(now)));
             let notices = self.own_notices(&view.state);
             let reported = view.state.notices().map(|(_, notice)| notice);

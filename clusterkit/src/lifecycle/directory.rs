@@ -190,7 +190,13 @@ fn find_missing(directory: &dyn Directory, files: &[(String, AtomicBool)]) -> Op
                 was_there.store(true, Ordering::Relaxed);
                 None
             }
-            Ok(None) => was_there.load(Ordering::Relaxed).then_some(Defect::Lost),
+            Ok(None) => {
+                if was_there.load(Ordering::Relaxed) {
+                    Some(Defect::Lost)
+                } else {
+                    None
+                }
+            }
             Err(error) => classify(error),
         })
 }

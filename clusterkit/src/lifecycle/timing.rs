@@ -49,7 +49,11 @@ impl Steps {
     /// Returns the steps of a slow start.
     fn slow(&self) -> Option<&str> {
         let took = self.last.saturating_since(self.began);
-        (took >= SLOW_START).then_some(&self.text)
+        if took >= SLOW_START {
+            Some(&self.text)
+        } else {
+            None
+        }
     }
 }
 

@@ -23,16 +23,18 @@ pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
     let holders =
         holders.filter(|node| node.has_durable_store() && state.holds_anything(node.raft_id));
     let names = Vec::from_iter(holders.take(NAMED_MAX).map(|node| node.id.as_str()));
-    (!names.is_empty()).then(|| {
-        format!(
+    if !names.is_empty() {
+        Some(format!(
             "no member has admitted this new node, and it does not take over the cluster `{}`, \
              which has data on other directories ({}). Start the members on their directories, or \
              give a second cluster another name. If all their disks are lost, delete the \
              cluster's keys in the control plane",
             state.config().name,
             names.join(", ")
-        )
-    })
+        ))
+    } else {
+        None
+    }
 }
 
 /// Returns why no new node may replace `member`: it has writes of a partition that the live nodes
@@ -62,14 +64,16 @@ pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Optio
             || (partition.is_member(member) && live_peers.count() < read_quorum)
     };
     let count = state.partitions_by_id().filter(is_last_holder).count();
-    (count > 0).then(|| {
-        format!(
+    if count > 0 {
+        Some(format!(
             "node `{id}` had another data directory, with {count} partitions whose last writes \
              the live nodes may lack: start it on that directory. If its disk is lost, or the \
              node has found it stale, run `clusterkit remove {} --force`",
             shell_word(id.as_str())
-        )
-    })
+        ))
+    } else {
+        None
+    }
 }
 
 /// Returns why the directory of the former `member` may not join as a new node: joining would
@@ -85,14 +89,16 @@ pub(crate) fn forbids_return(
     let has_data = node.has_durable_store() || (node.store.is_none() && moves_data);
     let is_needed =
         has_data && state.was_replaced(member) && !has_lost_nothing_since(state, member);
-    is_needed.then(|| {
-        format!(
+    if is_needed {
+        Some(format!(
             "{} is no longer a member: a node with another data directory has replaced it, and \
              this directory may have writes that the cluster has lost since. Keep it, and start \
              the node on an empty one",
             node.id
-        )
-    })
+        ))
+    } else {
+        None
+    }
 }
 
 /// Returns whether the cluster is known to have lost no data since it replaced the former member

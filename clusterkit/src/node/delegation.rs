@@ -108,9 +108,14 @@ impl Delegation {
                 let until = ownership.continue_work(&self.token).ok()?.valid_until();
                 // A promised deadline that outlasts its ownership would hold the fence back, and so
                 // delay every new owner in the cluster.
-                self.handover_deadline()
+                if self
+                    .handover_deadline()
                     .is_none_or(|deadline| until <= deadline)
-                    .then_some(until)
+                {
+                    Some(until)
+                } else {
+                    None
+                }
             })
     }
 

@@ -196,9 +196,13 @@ impl Inner {
         }
         let member = self.member.published.load();
         let has_owned = member.as_ref().is_some_and(|member| member.has_owned);
-        (!has_owned).then(|| {
-            String::from("this node has not had ownership tokens for all its primaries yet")
-        })
+        if !has_owned {
+            Some(String::from(
+                "this node has not had ownership tokens for all its primaries yet",
+            ))
+        } else {
+            None
+        }
     }
 
     fn not_a_member(&self) -> Option<String> {

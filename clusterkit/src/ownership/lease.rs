@@ -161,14 +161,22 @@ impl OwnershipManager {
         let record: ProcessRecord = serde_json::from_slice(&record).ok()?;
         let notice = record.prove_death(&held)?;
         let me = self.local.cluster().zip(self.local.raft_id());
-        (me == Some((notice.cluster, notice.node))).then_some(notice.incarnation)
+        if me == Some((notice.cluster, notice.node)) {
+            Some(notice.incarnation)
+        } else {
+            None
+        }
     }
 
     fn saved_farewell(&self) -> Option<Farewell> {
         let bytes = self.local.storage.meta(FAREWELL_KEY).ok()??;
         let (cluster, farewell): (ClusterId, Farewell) =
             codec::decode_own(FAREWELL_KEY, &bytes).ok()?;
-        (self.local.cluster() == Some(cluster)).then_some(farewell)
+        if self.local.cluster() == Some(cluster) {
+            Some(farewell)
+        } else {
+            None
+        }
     }
 
     /// Returns whether the lease of this node is live.

@@ -106,7 +106,11 @@ impl OwnershipManager {
     /// Returns the token of the work on `partition` whose code runs now.
     fn outer(&self, partition: PartitionId) -> Option<OwnershipToken> {
         let (node, token) = OUTER.try_get().ok()?;
-        ((node, token.partition()) == (self.number(), partition)).then_some(token)
+        if (node, token.partition()) == (self.number(), partition) {
+            Some(token)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn is_within_work(&self, partition: PartitionId) -> bool {

@@ -298,7 +298,11 @@ impl ClockCheck {
             system: offset(reply.system),
             cluster: reply.cluster.map(offset),
         };
-        (took <= ROUND_TRIP_MAX).then_some(reading)
+        if took <= ROUND_TRIP_MAX {
+            Some(reading)
+        } else {
+            None
+        }
     }
 
     fn report_clock(&self) {

@@ -93,7 +93,11 @@ impl ClusterClock {
 
     pub(crate) fn reading(&self) -> Reading {
         let system = Offset::of(self.system.wall(), self.now());
-        let cluster = self.is_checked().then(|| self.anchor().unwrap_or(system));
+        let cluster = if self.is_checked() {
+            Some(self.anchor().unwrap_or(system))
+        } else {
+            None
+        };
         Reading { system, cluster }
     }
 

@@ -447,7 +447,11 @@ enum Alert {
 impl KeyAudit {
     /// Returns the notice for the status if the leader could not fetch the key from any node.
     pub(super) fn notice(&self, leader_lacks_key: bool) -> Option<Notice> {
-        (self.is_warned && leader_lacks_key).then(|| Notice::new("ca_key", KEY_LOST))
+        if self.is_warned && leader_lacks_key {
+            Some(Notice::new("ca_key", KEY_LOST))
+        } else {
+            None
+        }
     }
 
     /// Records the result of an audit, and returns what to log.

@@ -198,10 +198,11 @@ impl Backend for NodeBackend {
         };
         // A load balancer must drop a leaving node before the node stops responding.
         let stopping = || {
-            self.inner
-                .alarms
-                .is_asked_to_stop(self.inner.clock.wall())
-                .then_some("this node is about to stop")
+            if self.inner.alarms.is_asked_to_stop(self.inner.clock.wall()) {
+                Some("this node is about to stop")
+            } else {
+                None
+            }
         };
         self.inner
             .unready()

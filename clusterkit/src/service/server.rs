@@ -106,7 +106,11 @@ impl Handler for NodeHandler {
         } else {
             &self.inner.runtimes.node
         };
-        self.api.takes_link(head).then(|| runtime.clone())
+        if self.api.takes_link(head) {
+            Some(runtime.clone())
+        } else {
+            None
+        }
     }
 
     fn multiplexes_on(&self) -> Option<Handle> {

@@ -127,7 +127,11 @@ pub(crate) fn tell(events: &[Arc<ClusterEvent>], state: &ClusterState, now: Unix
 
 fn ago(event: &ClusterEvent, now: UnixMillis) -> Option<field::DebugValue<Duration>> {
     let age = Duration::from_secs(now.saturating_since(event.at).as_secs());
-    (age >= OLD).then(|| field::debug(age))
+    if age >= OLD {
+        Some(field::debug(age))
+    } else {
+        None
+    }
 }
 
 fn tell_one(event: &ClusterEvent, state: &ClusterState, now: UnixMillis) {

@@ -34,7 +34,9 @@ impl Cluster {
     /// Assembles the cluster from `sources`. `without` names the members whose directories are
     /// lost.
     pub(crate) fn assemble(sources: Vec<Source>, without: &[String]) -> anyhow::Result<Self> {
-        let logs = sources.iter().filter_map(|source| Some((source, source.log.as_ref()?)));
+        let logs = sources
+            .iter()
+            .filter_map(|source| Some((source, source.log.as_ref()?)));
         let (newest, log) = logs.clone().max_by_key(|(_, log)| log.last()).context(
             "no directory has clusterkit.redb: kv.redb is converted together with the Raft log \
              of its cluster",
@@ -75,7 +77,10 @@ impl Cluster {
     fn add(&mut self, source: Source) -> anyhow::Result<()> {
         let shown = source.path.display().to_string();
         let node = match (&source.log, &source.kv) {
-            (Some(log), _) => self.state.nodes().find(|node| node.disk == log.identity.disk),
+            (Some(log), _) => self
+                .state
+                .nodes()
+                .find(|node| node.disk == log.identity.disk),
             (None, kv) => kv.as_ref().and_then(|kv| self.state.node(kv.owner.1)),
         };
         let Some(node) = node else {
@@ -117,7 +122,10 @@ impl Cluster {
         let missing = self.state.nodes();
         let missing = missing.filter(|node| !self.members.contains_key(&node.raft_id));
         let mut missing: Vec<&str> = missing.map(|node| node.id.as_str()).collect();
-        if let Some(name) = without.iter().find(|name| !missing.contains(&name.as_str())) {
+        if let Some(name) = without
+            .iter()
+            .find(|name| !missing.contains(&name.as_str()))
+        {
             bail!("--without is `{name}`, must be a member whose directory is not given");
         }
         missing.retain(|name| !without.iter().any(|lost| lost == name));
@@ -167,7 +175,9 @@ impl Cluster {
             // If an in-sync replica were converted without `kv.redb`, the cluster would serve the
             // partition from it as if nothing were lost.
             ensure!(
-                !partition.in_sync().any(|node| self.members.contains_key(&node)),
+                !partition
+                    .in_sync()
+                    .any(|node| self.members.contains_key(&node)),
                 "no in-sync replica of partition {id} ({names}) has kv.redb: restore the file, \
                  or pass `--without NODE`"
             );

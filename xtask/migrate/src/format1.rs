@@ -193,7 +193,10 @@ impl RaftLog {
     /// Returns term and index of the last entry, by which Raft compares logs.
     pub(crate) fn last(&self) -> Option<(u64, u64)> {
         let key = |id: LogIdV1| (id.term, id.index);
-        let snapshot = self.snapshot.as_ref().and_then(|snapshot| snapshot.head.last);
+        let snapshot = self
+            .snapshot
+            .as_ref()
+            .and_then(|snapshot| snapshot.head.last);
         let entry = self.entries.last().map(|entry| entry.id);
         snapshot.map(key).max(entry.map(key))
     }
@@ -230,7 +233,7 @@ impl RaftLog {
                 }
                 PayloadV1::Membership(membership) => {
                     head.membership_at = Some(*id);
-head.membership = membership.clone();
+                    head.membership = membership.clone();
                 }
             }
             head.last = Some(*id);

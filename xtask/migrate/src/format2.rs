@@ -84,7 +84,9 @@ pub(crate) fn write_raft(
         cluster: cluster.id,
         raft_id,
         settled: true,
-        members: members.map(|member| Addresses::default().peer(member)).collect(),
+        members: members
+            .map(|member| Addresses::default().peer(member))
+            .collect(),
     };
     let member = Member {
         cluster: cluster.id,

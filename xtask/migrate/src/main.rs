@@ -153,7 +153,11 @@ fn write(cluster: &Cluster, result: &Path) -> anyhow::Result<usize> {
         let snapshot = format2::partition_snapshot(id, version, &records)?;
         for (node, wal) in &mut wals {
             if partition.is_member(*node)
-                || partition.joining().iter().any(|joiner| joiner.node == *node) {
+                || partition
+                    .joining()
+                    .iter()
+                    .any(|joiner| joiner.node == *node)
+            {
                 wal.append(&snapshot)?;
             }
         }

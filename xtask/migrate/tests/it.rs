@@ -242,7 +242,9 @@ fn the_directories_of_nodes_that_have_left_are_skipped() {
     dir.has_records_of("left", [1, 3]);
     // node-1 had begun to leave, too.
     let state = dir.state("node-1");
-    let nodes = state.nodes().map(|node| json!([node.id, node.status, node.drain]));
+    let nodes = state
+        .nodes()
+        .map(|node| json!([node.id, node.status, node.drain]));
     let expected = json!([["node-1", "active", "no"], ["node-3", "active", "no"]]);
     assert_eq!(Value::from_iter(nodes), expected);
 }

@@ -74,7 +74,11 @@ impl Edit {
         };
         let old = side('+');
         let new = side('-');
-        (!old.trim().is_empty()).then_some(Self { old, new })
+        if !old.trim().is_empty() {
+            Some(Self { old, new })
+        } else {
+            None
+        }
     }
 
     fn apply(&self, text: &str) -> String {

@@ -102,7 +102,11 @@ impl Test {
         let mut cluster = Cluster::new(binary, node_args)?;
         let mut kind = "";
         if scenario.needs_network() || scenario.needs_hosts() {
-            let only = scenario.needs_hosts().then_some(NetworkArg::Namespaces);
+            let only = if scenario.needs_hosts() {
+                Some(NetworkArg::Namespaces)
+            } else {
+                None
+            };
             let network = Network::new(only.unwrap_or(network))?;
             kind = network.about();
             cluster.connect(network)?;

@@ -119,7 +119,11 @@ impl Dev {
         let zones = zones
             .map_err(|limit| Failure::Usage(format!("--zones must be {limit}")))?
             .concat();
-        let zone = (!zones.is_empty()).then(|| zones[self.nodes.len() % zones.len()].to_owned());
+        let zone = if !zones.is_empty() {
+            Some(zones[self.nodes.len() % zones.len()].to_owned())
+        } else {
+            None
+        };
         let first = self.args.nodes;
         let seeds: Vec<String> = (1..=first)
             .map(|seed| format!("127.0.0.1:{}", self.args.port + seed))

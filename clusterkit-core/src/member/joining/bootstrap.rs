@@ -170,7 +170,11 @@ impl ClusterSearch {
                     } => Some((!insists, &contact.greeting.from)),
                     _ => None,
                 });
-        let me = self.may_form().then_some((!self.insists(), &self.me));
+        let me = if self.may_form() {
+            Some((!self.insists(), &self.me))
+        } else {
+            None
+        };
         let first = others
             .chain(me)
             .min_by_key(|(rank, peer)| (*rank, &peer.node, peer.disk));

@@ -115,7 +115,11 @@ impl ClusterSearch {
     /// Returns a node that was heard recently, and that finds the other nodes on behalf of this
     /// one.
     fn guide(&self, now: Instant) -> Option<&Peer> {
-        let backed = (!self.takes_part).then(|| self.founder(now));
+        let backed = if !self.takes_part {
+            Some(self.founder(now))
+        } else {
+            None
+        };
         let guides = |contact: &&Contact| {
             let from = &contact.greeting.from;
             match contact.greeting.standing {

@@ -110,8 +110,11 @@ impl<'a> Rules<'a> {
     pub(super) fn pinned_primary(&self, partition: usize) -> Option<u16> {
         let primary = self.input.current.primary(partition)?;
         let record = self.input.nodes.get(usize::from(primary))?;
-        (self.input.is_frozen(partition) && record.availability != Availability::Excluded)
-            .then_some(primary)
+        if self.input.is_frozen(partition) && record.availability != Availability::Excluded {
+            Some(primary)
+        } else {
+            None
+        }
     }
 
     /// Returns the nodes that could be primary of the row: eligible members that may be primary.

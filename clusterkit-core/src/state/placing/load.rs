@@ -265,7 +265,11 @@ impl ClusterState {
             let stays = before.is_some_and(|preferred| {
                 row[0] == preferred || (row.contains(&preferred) && is_away(preferred))
             });
-            (!stays).then_some((id.index(), row[0]))
+            if !stays {
+                Some((id.index(), row[0]))
+            } else {
+                None
+            }
         });
         for (index, node) in changed.collect::<Vec<_>>() {
             Arc::make_mut(&mut self.load).preferred[index] = Some(node);

@@ -57,8 +57,11 @@ impl ClusterState {
         let Stage::Syncing(migration) = &self.partition(partition)?.stage else {
             return None;
         };
-        (self.application_report(primary)?.moves_data && !migration.target.contains(&primary))
-            .then_some(migration.id)
+        if self.application_report(primary)?.moves_data && !migration.target.contains(&primary) {
+            Some(migration.id)
+        } else {
+            None
+        }
     }
 
     /// Tells whether `partition` has lost its primary before a final copy. Its move then waits

@@ -83,7 +83,11 @@ impl ClusterState {
             && !is_shrinking
             && has_other_primary
             && partition.in_sync().filter(is_sound).count() >= needed;
-        (is_spare && self.obstacle_to_bypass().is_none()).then_some(slow)
+        if is_spare && self.obstacle_to_bypass().is_none() {
+            Some(slow)
+        } else {
+            None
+        }
     }
 
     /// Returns the reason why no partition can spare a slow replica, if there is such a reason.
@@ -93,8 +97,11 @@ impl ClusterState {
         }
         // If only two replicas were in sync at a power failure, the first to return could not give
         // up waiting for the other.
-        (!self.may_give_up_replicas() && self.has_durable_data())
-            .then_some("repair is paused, or CLUSTERKIT_AWAIT_REPLICAS is true")
+        if !self.may_give_up_replicas() && self.has_durable_data() {
+            Some("repair is paused, or CLUSTERKIT_AWAIT_REPLICAS is true")
+        } else {
+            None
+        }
     }
 
     /// Returns the live replicas of `id` that are in sync, or that return to the ISR as soon as

@@ -40,7 +40,11 @@ impl ClusterState {
         if missing.iter().all(is_ephemeral) {
             return Some(repair_delay.min(EPHEMERAL_WAIT));
         }
-        self.prefers_availability().then_some(repair_delay)
+        if self.prefers_availability() {
+            Some(repair_delay)
+        } else {
+            None
+        }
     }
 
     /// Returns whether primaries give up every replica that stays down.

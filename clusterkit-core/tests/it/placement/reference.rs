@@ -366,7 +366,11 @@ pub(crate) fn fewest_moves(input: &PlacementInput, bounds: &Bounds) -> Option<i6
     );
     let (amount, cost) = flow.run(source, sink);
     let moves = cost + MUST * musts;
-    (amount == wanted && (0..MUST).contains(&moves)).then_some(moves)
+    if amount == wanted && (0..MUST).contains(&moves) {
+        Some(moves)
+    } else {
+        None
+    }
 }
 
 /// Returns the least `(violation, changes, fresh)` of primaries on the given rows.

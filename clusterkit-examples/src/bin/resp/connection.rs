@@ -206,7 +206,11 @@ impl Connection {
     /// Returns the earlier refusal that applies to the request at the offset `start`.
     fn refusal(&self, route: Route, start: u64) -> Option<Pending> {
         let (failure, until) = self.refused.get(&route.partition)?;
-        (start < *until).then(|| Pending::Ready(failure.reply(route.slot)))
+        if start < *until {
+            Some(Pending::Ready(failure.reply(route.slot)))
+        } else {
+            None
+        }
     }
 
     async fn run_round(&mut self, round: Round) -> io::Result<()> {

@@ -36,7 +36,11 @@ fn first_word(mut input: &[u8]) -> Option<(Vec<u8>, &[u8])> {
             _ => word.push(byte),
         }
     }
-    quote.is_none().then_some((word, input))
+    if quote.is_none() {
+        Some((word, input))
+    } else {
+        None
+    }
 }
 
 /// Consumes what follows a backslash.

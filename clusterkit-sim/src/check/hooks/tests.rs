@@ -268,7 +268,11 @@ fn run(rng: &mut Rng) -> (Vec<Event>, Vec<HookedProcess>) {
     let mut cursor = 0;
     let mut begin = 0;
     loop {
-        let crash = rng.chance(600).then(|| begin + rng.within(10..=200));
+        let crash = if rng.chance(600) {
+            Some(begin + rng.within(10..=200))
+        } else {
+            None
+        };
         let mut free: BTreeMap<Option<PartitionId>, u64> = BTreeMap::new();
         let mut calls: Vec<(u64, u64, usize)> = Vec::new();
         for (at, event) in log.iter().enumerate().filter(|(_, e)| e.seq.0 > cursor) {
@@ -353,7 +357,7 @@ fn calls_of_crashing_nodes_pass_and_spoiled_calls_fail() {
                 let is_last = !last.calls[at + 1..]
                     .iter()
                     .any(|c| c.told.partition() == lane);
-                (!is_last).then_some("hook-overlap")
+                if !is_last { Some("hook-overlap") } else { None }
             }
             _ => {
                 let mut invented = spoiled;

@@ -250,7 +250,11 @@ impl<'a> Search<'a> {
                 (None, _, Outcome::Done(_)) => Kind::Told,
             };
             let number = parts.len();
-            let called = operation.is_fresh().then(|| operation.invoked());
+            let called = if operation.is_fresh() {
+                Some(operation.invoked())
+            } else {
+                None
+            };
             steps.push((called, Step::Call, number));
             if let Some((returned, _)) = operation.done() {
                 steps.push((Some(returned), Step::Return, number));

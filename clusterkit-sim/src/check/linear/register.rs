@@ -49,11 +49,15 @@ impl Register {
             Some(expected) => self.shows(expected.as_seen())?,
         };
         let is_newer = version.is_none_or(|version| version > found.version);
-        is_newer.then_some(Self {
-            value,
-            version: version.unwrap_or(found.version),
-            exact: value.is_some() && version.is_some(),
-        })
+        if is_newer {
+            Some(Self {
+                value,
+                version: version.unwrap_or(found.version),
+                exact: value.is_some() && version.is_some(),
+            })
+        } else {
+            None
+        }
     }
 
     /// Returns the state, refined by what the response `seen` reveals, or `None` if the response
@@ -61,7 +65,13 @@ impl Register {
     fn shows(self, seen: Seen) -> Option<Self> {
         let (value, version) = match seen {
             Seen::Unsaid => return Some(self),
-            Seen::Absent => return self.value.is_none().then_some(self),
+            Seen::Absent => {
+                return if self.value.is_none() {
+                    Some(self)
+                } else {
+                    None
+                };
+            }
             Seen::Version(version) => (None, Some(version)),
             Seen::Value(value, version) => (Some(value), version),
         };
@@ -71,12 +81,24 @@ impl Register {
         }
         match version {
             None => Some(self),
-            Some(version) if self.exact => (version == self.version).then_some(self),
-            Some(version) => (version > self.version).then_some(Self {
-                version,
-                exact: true,
-                ..self
-            }),
+            Some(version) if self.exact => {
+                if version == self.version {
+                    Some(self)
+                } else {
+                    None
+                }
+            }
+            Some(version) => {
+                if version > self.version {
+                    Some(Self {
+                        version,
+                        exact: true,
+                        ..self
+                    })
+                } else {
+                    None
+                }
+            }
         }
     }
 

@@ -43,7 +43,11 @@ impl Options {
     /// partition.
     pub fn machine(mut self, name: impl AsRef<str>) -> Self {
         let name = clean(name.as_ref());
-        self.application.machine = (!name.is_empty()).then(|| name.into());
+        self.application.machine = if !name.is_empty() {
+            Some(name.into())
+        } else {
+            None
+        };
         self
     }
 

@@ -45,7 +45,11 @@ fn origin(url: &str) -> Option<String> {
     let site = rest.split('/').next()?;
     let site = site.trim_suffix(default_port);
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:[]".contains(c);
-    (!site.is_empty() && site.chars().all(is_allowed)).then(|| format!("{scheme}://{site}"))
+    if !site.is_empty() && site.chars().all(is_allowed) {
+        Some(format!("{scheme}://{site}"))
+    } else {
+        None
+    }
 }
 
 /// # Security and endpoints

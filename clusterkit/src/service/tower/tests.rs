@@ -32,7 +32,11 @@ impl<B> Service<Request<B>> for Download {
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let failure = (request.uri() == "/broken").then(|| Err(io::Error::other("no more data")));
+        let failure = if request.uri() == "/broken" {
+            Some(Err(io::Error::other("no more data")))
+        } else {
+            None
+        };
         let chunks = stream::repeat_with(|| Ok(Bytes::from_static(&[7; 1 << 16]))).take(64);
         let body = axum::body::Body::from_stream(chunks.chain(stream::iter(failure)));
         ready(Ok(Response::new(

@@ -140,7 +140,11 @@ impl<const VERSION: u32> Build for New<VERSION> {
         if account.is_multiple_of(5) {
             Self::Bonus(account)
         } else {
-            let offer = account.is_multiple_of(7).then_some(Offer::Bonus);
+            let offer = if account.is_multiple_of(7) {
+                Some(Offer::Bonus)
+            } else {
+                None
+            };
             Self::Open { account, offer }
         }
     }

@@ -269,7 +269,11 @@ async fn load(args: &[String]) -> anyhow::Result<()> {
             let mut count = 0_u64;
             let mut latencies = Vec::new();
             for (number, key) in own {
-                let begun = count.is_multiple_of(TIMED_EVERY).then(now);
+                let begun = if count.is_multiple_of(TIMED_EVERY) {
+                    Some(now())
+                } else {
+                    None
+                };
                 if !lasts.is_zero() && begun.is_some_and(|begun| begun > start + lasts) {
                     break;
                 }

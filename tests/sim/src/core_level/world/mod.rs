@@ -251,7 +251,11 @@ impl World {
     /// Returns the slot that still has the disk of the member `node`.
     pub(crate) fn home_of(&self, node: RaftId) -> Option<Slot> {
         let &(slot, disk) = self.log.members.get(&node)?;
-        (self.process(slot).disk.id == disk).then_some(slot)
+        if self.process(slot).disk.id == disk {
+            Some(slot)
+        } else {
+            None
+        }
     }
 
     /// Returns the slot with the data that `state` assumes on the member `node`. `None` if its disk

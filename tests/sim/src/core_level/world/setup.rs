@@ -129,9 +129,16 @@ pub(crate) fn build(seed: u64, options: &RunOptions, has_external_log: bool) -> 
     };
     let mut scene = root.split("cascade");
     let is_plain = !duels && options.hours.is_none();
-    let cascade = (is_plain && scene.chance(CASCADE_PERMILLE)).then(|| {
-        FaultSchedule::cascade(&mut scene, nodes, CASCADE_BEGINS, settings.detector.lease)
-    });
+    let cascade = if is_plain && scene.chance(CASCADE_PERMILLE) {
+        Some(FaultSchedule::cascade(
+            &mut scene,
+            nodes,
+            CASCADE_BEGINS,
+            settings.detector.lease,
+        ))
+    } else {
+        None
+    };
     let mut drawn = cascade.flatten().unwrap_or(drawn);
     if has_external_log {
         let mut rng = root.split("external log");

@@ -165,8 +165,16 @@ impl Callers<'_> {
                     _ => Precondition::Absent,
                 };
             }
-            let expected = rng.chance(700).then_some(known[index]);
-            let value = rng.chance(850).then(|| Value(rng.u64()));
+            let expected = if rng.chance(700) {
+                Some(known[index])
+            } else {
+                None
+            };
+            let value = if rng.chance(850) {
+                Some(Value(rng.u64()))
+            } else {
+                None
+            };
             self.write(REGISTERS[index], expected, value).await;
         }
     }
@@ -240,7 +248,11 @@ impl Callers<'_> {
                     count
                 }
             };
-            let lock = rng.chance(500).then(|| rng.u64().to_string());
+            let lock = if rng.chance(500) {
+                Some(rng.u64().to_string())
+            } else {
+                None
+            };
             let _ = timeout(CALL_TIMEOUT, self.increment(number, lock)).await;
         }
     }

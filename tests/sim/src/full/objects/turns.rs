@@ -55,8 +55,11 @@ impl Turns {
                     return ownership.ended;
                 };
                 let takeover = next.begun.saturating_sub(TAKEOVER_MAX);
-                (ownership.heir != Some(next.node))
-                    .then(|| takeover.min(ownership.ended.unwrap_or(takeover)))
+                if ownership.heir != Some(next.node) {
+                    Some(takeover.min(ownership.ended.unwrap_or(takeover)))
+                } else {
+                    None
+                }
             })
     }
 }

@@ -88,7 +88,11 @@ impl Program for Service {
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         let now = client.true_time();
         await_progress(&client, "writes-go-on", || {
-            (self.0.lock().unwrap().written_at <= now).then(|| "no write succeeds".into())
+            if self.0.lock().unwrap().written_at <= now {
+                Some("no write succeeds".into())
+            } else {
+                None
+            }
         })
         .await?;
         let mut seen = self.0.lock().unwrap();
