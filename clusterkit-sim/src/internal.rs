@@ -10,7 +10,6 @@ pub use crate::full::external::{Configure, ETCD_HOST, EtcdSite, EtcdStep, Surrou
 pub use crate::full::lasting::draw as draw_lasting;
 pub use crate::full::losses::Verdict;
 pub use crate::full::machine::Machine;
-pub use crate::full::plan::run_as;
 pub use crate::full::plan::{Plan, Setting};
 pub use crate::full::policy::draw as draw_policy;
 pub use crate::full::profiles::draw as draw_profile;
@@ -18,6 +17,7 @@ pub use crate::full::program::{Cast, HTTP_PORT, Verdicts};
 pub use crate::full::scenes::{FAULTS_BEGIN, LONG, millis};
 pub use crate::full::sim_clock::BEGINNING;
 pub use crate::full::slow_nodes::draw as draw_slow_node;
+pub use crate::full::thread::run_as;
 pub use crate::run::nanos;
 pub use crate::schedule::{LOG, UNCONFIRMED, crash};
 pub use crate::seed_lists::SeedLists;

@@ -10,20 +10,13 @@ use std::time::Duration;
 
 use clusterkit::{ClusterKit, Options};
 use clusterkit_base::net::Network;
-use clusterkit_core::state::ClusterState;
 
 use super::fabric::Fabric;
-use super::faults::Change;
 use super::net::SimNetwork;
-use super::world::World;
 use crate::Fault;
-use crate::schedule::LOG;
 
 /// The address of etcd's machine.
 pub const ETCD_HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 2, 1));
-
-/// The interval of compactions, of late commits, and of the operator's checks.
-const TEND_EVERY: Duration = Duration::from_millis(700);
 
 /// Configures the options of a node to use etcd as the control plane, over the network of that
 /// node.
@@ -74,7 +67,7 @@ pub struct Surroundings {
     pub nodes: Option<Vec<ClusterKit>>,
     /// The steps that the site wants to take later, each with its time.
     pub planned: Vec<(Duration, EtcdStep)>,
-    fabric: Arc<Fabric>,
+    pub(super) fabric: Arc<Fabric>,
 }
 
 impl Debug for Surroundings {
@@ -96,66 +89,5 @@ impl Surroundings {
     /// Takes the machine of etcd off the network. If `is_silent`, its peers get no reset.
     pub fn cut_off(&self, is_silent: bool) {
         self.fabric.died(ETCD_HOST, is_silent);
-    }
-}
-
-impl World {
-    /// Starts etcd and its operator, in a run on etcd.
-    pub(super) fn open_etcd(&mut self) {
-        if self.etcd.is_some() {
-            self.step_etcd(EtcdStep::Start);
-            self.plan(TEND_EVERY, Change::TendEtcd);
-        }
-    }
-
-    /// Begins `fault` if it is a fault of etcd. Returns whether it is such a fault.
-    pub(super) fn disturb_etcd(&mut self, fault: &Fault) -> bool {
-        self.with_etcd(|site, world| site.disturb(fault, world)) == Some(true)
-    }
-
-    pub(super) fn step_etcd(&mut self, step: EtcdStep) {
-        self.with_etcd(|site, world| site.step(step, world));
-    }
-
-    pub(super) fn tend_etcd(&mut self) {
-        if self.with_etcd(|site, world| site.tend(world)).is_some() {
-            self.plan(self.now + TEND_EVERY, Change::TendEtcd);
-        }
-    }
-
-    /// Calls `work` in a run on etcd, and plans the steps that it asks for.
-    fn with_etcd<T>(
-        &mut self,
-        work: impl FnOnce(&mut dyn EtcdSite, &mut Surroundings) -> T,
-    ) -> Option<T> {
-        let site = self.etcd.as_deref_mut()?;
-        let remaining = self.nodes.iter().filter(|node| !node.retired);
-        let mut world = Surroundings {
-            now: self.now,
-            generation: self.oracle.newest().map(ClusterState::generation),
-            hosts: self.nodes.iter().map(|node| node.host).collect(),
-            nodes: remaining.map(|node| node.probe.cluster()).collect(),
-            planned: Vec::new(),
-            fabric: Arc::clone(&self.fabric),
-        };
-        let result = work(site, &mut world);
-        for (at, step) in world.planned {
-            self.plan(at, Change::Etcd(step));
-        }
-        Some(result)
-    }
-
-    /// Returns whether a fault of etcd, or of the link to it, may recently have delayed a node at
-    /// one of `places`.
-    pub(super) fn has_etcd_delayed(&self, places: [(u32, u32); 2]) -> bool {
-        /// A request is retried after up to four timeouts of 300 ms, and then waits for a
-        /// connection.
-        const LINGERS: Duration = Duration::from_secs(3);
-        let since = self.now.saturating_sub(LINGERS);
-        let reaches = |&place| self.faults.reaches(place, LOG, since, self.now);
-        self.etcd.as_ref().is_some_and(|site| {
-            site.awaits_recovery()
-                || !(self.faults.runs(LOG.0, since, self.now) && places.iter().all(reaches))
-        })
     }
 }

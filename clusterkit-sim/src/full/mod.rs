@@ -32,6 +32,7 @@ pub(crate) mod durability;
 mod ending;
 pub(crate) mod equality;
 pub(crate) mod external;
+mod external_faults;
 mod fabric;
 mod faults;
 mod forks;
@@ -57,6 +58,7 @@ pub(crate) mod sim_clock;
 mod simulation;
 pub(crate) mod slow_nodes;
 mod status;
+pub(crate) mod thread;
 mod volumes;
 mod world;
 

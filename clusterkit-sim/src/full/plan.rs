@@ -4,9 +4,8 @@
 use super::external::EtcdSite;
 use super::program::Cast;
 use super::scenes::draw_faults;
-use super::world::World;
 use crate::schedule::STORES;
-use crate::{FaultKind, FaultSchedule, Rng, RunOptions, SeedReport};
+use crate::{FaultKind, FaultSchedule, Rng};
 
 /// What is known of a run before its application is chosen.
 #[derive(Debug)]
@@ -42,26 +41,4 @@ pub struct Plan {
     pub faults: FaultSchedule,
     /// The etcd control plane, or `None` if the run uses Raft.
     pub etcd: Option<Box<dyn EtcdSite>>,
-}
-
-/// Runs `seed` with the application and the faults that `plan` returns.
-///
-/// # Panics
-/// If code in the run panics outside of a task.
-pub fn run_as(
-    seed: u64,
-    options: RunOptions,
-    plan: impl FnOnce(Setting<'_>) -> Plan + Send + 'static,
-) -> SeedReport {
-    // The run gets a new thread, so that its thread-local random numbers depend only on the seed.
-    let running = std::thread::Builder::new()
-        .name(format!("seed-{seed}"))
-        .spawn(move || World::new(seed, options, plan).run());
-    let joined = running
-        .expect("invariant: a process that simulates may start a thread")
-        .join();
-    match joined {
-        Ok(report) => report,
-        Err(panic) => std::panic::resume_unwind(panic),
-    }
 }

@@ -4,8 +4,9 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::plan::{Plan, run_as};
+use super::plan::Plan;
 use super::program::{Cast, Program};
+use super::thread::run_as;
 use crate::{
     FaultKind, FaultSchedule, Level, OpenChecks, Rng, RunOptions, SeedOutcome, SeedReport,
     Violation,

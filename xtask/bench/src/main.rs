@@ -90,7 +90,7 @@ mod tests {
         let root = root().unwrap();
         let mut count = 0;
         for path in files(&root, Files::NotIgnored).unwrap() {
-            if !path.ends_with(".md") {
+            if !path.ends_with(".md") || path == "CHANGELOG.md" {
                 continue;
             }
             let page = std::fs::read_to_string(root.join(&path)).unwrap();

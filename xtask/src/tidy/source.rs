@@ -61,6 +61,8 @@ fn is_no_std(content: &str) -> bool {
 }
 
 fn is_test_file(path: &str) -> bool {
+    // The simulator's workloads sleep in virtual time.
+    let path = path.strip_prefix("tests/sim/").unwrap_or(path);
     path.split('/').any(|part| part == "tests") || path.ends_with("/tests.rs")
 }
 
