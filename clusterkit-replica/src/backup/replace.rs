@@ -218,7 +218,8 @@ impl Backups {
             let suspended = backups.partitions.update(partition, |local| {
                 let replica = &mut local.replica;
                 if replica.accepts_replacement(position) {
-                    Some(replica.suspend())
+                    replica.suspend();
+                    Some(())
                 } else {
                     None
                 }

@@ -106,7 +106,8 @@ impl Backups {
                 machine.canonical_snapshot(partition).is_none()
             });
         if probing.await.ok()?? {
-            Some(self.host.warn(CANNOT_COMPARE))
+            self.host.warn(CANNOT_COMPARE);
+            Some(())
         } else {
             None
         }

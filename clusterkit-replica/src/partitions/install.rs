@@ -121,7 +121,8 @@ impl Partitions {
         let exclusive = Arc::clone(&locks.data).write_owned().await;
         let begun = self.update(partition, |local| {
             if is_due(&local.replica) {
-                Some(self.reset_to_snapshot(partition, local, &mut data))
+                self.reset_to_snapshot(partition, local, &mut data);
+                Some(())
             } else {
                 None
             }

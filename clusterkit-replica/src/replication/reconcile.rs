@@ -352,7 +352,8 @@ impl Replication {
         }
         let finished = self.partitions.update(partition, |local| {
             if reconciliation.is_due(&local.replica) && has_all(local) {
-                Some(local.replica.finish_reconciliation())
+                local.replica.finish_reconciliation();
+                Some(())
             } else {
                 None
             }
