@@ -1,11 +1,11 @@
 //! Runs seeds in this process: either many seeds, with one line of output each for the runner, or
 //! one seed with its trace.
 
-use std::any::Any;
 use std::io::Read as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use clusterkit_base::tasks::panic_message;
 use clusterkit_sim::{FaultSchedule, Level, RunOptions, SeedOutcome, SeedReport, Violation};
 
 use crate::cli::Cli;
@@ -38,7 +38,7 @@ fn outcome(cli: &Cli, seed: u64, options: &RunOptions) -> Result<SeedOutcome, St
     match caught {
         Ok(report) => report.map(|report| report.outcome),
         Err(panic) => {
-            let message = format!("panicked: {}", message(panic.as_ref()));
+            let message = format!("panicked: {}", panic_message(panic.as_ref()));
             let violation = Violation::new("nothing-panics", message, Duration::ZERO);
             Ok(SeedOutcome::new(
                 seed,
@@ -49,12 +49,6 @@ fn outcome(cli: &Cli, seed: u64, options: &RunOptions) -> Result<SeedOutcome, St
             ))
         }
     }
-}
-
-fn message(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
-    let owned = panic.downcast_ref::<String>().map(String::as_str);
-    text.or(owned).unwrap_or("without a message")
 }
 
 /// Runs the requested seeds and prints one line for each.
