@@ -127,22 +127,6 @@ impl SuspendDetector {
     }
 }
 
-/// The source of wall-clock time, for human-readable timestamps.
-pub trait WallClock: fmt::Debug + Send + Sync + 'static {
-    /// Returns the wall-clock time. It may jump in both directions.
-    fn wall(&self) -> UnixMillis;
-}
-
-/// The wall clock of the operating system.
-#[derive(Debug)]
-pub struct SystemWallClock;
-
-impl WallClock for SystemWallClock {
-    fn wall(&self) -> UnixMillis {
-        wall()
-    }
-}
-
 /// Measures the time since it was started.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch(tokio::time::Instant);

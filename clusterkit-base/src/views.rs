@@ -16,7 +16,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::topology::Topology;
 use tokio::sync::watch;
 
-use crate::clock::WallClock;
+use crate::clock::Clock;
 
 type Subjects = BTreeMap<Option<String>, watch::Sender<()>>;
 
@@ -39,7 +39,7 @@ pub struct ViewCell {
     role: Mutex<Role>,
     /// A leader that Raft does not report yet. Takes precedence until `role` has caught up.
     early: Mutex<Role>,
-    clock: Arc<dyn WallClock>,
+    clock: Arc<dyn Clock>,
     /// The custom hash function for the topology. The state records only the identity of that hash.
     key_hasher: OnceLock<CustomHash>,
 }
@@ -58,7 +58,7 @@ pub struct Role {
 
 impl ViewCell {
     /// Publishes `state` as the first view of the member `this`.
-    pub fn new(this: RaftId, state: Arc<ClusterState>, clock: Arc<dyn WallClock>) -> Self {
+    pub fn new(this: RaftId, state: Arc<ClusterState>, clock: Arc<dyn Clock>) -> Self {
         let view = View {
             version: 1,
             topology: Arc::new(state.topology(this)),

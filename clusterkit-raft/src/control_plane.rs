@@ -205,7 +205,7 @@ impl RaftControlPlane {
         let view = Arc::new(ViewCell::new(
             options.raft_id,
             state,
-            Arc::clone(&options.wall_clock),
+            Arc::clone(&options.clock),
         ));
         if let Some(own) = options.key_hasher {
             view.set_key_hasher(own);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_base::clock::{SystemWallClock, WallClock};
+use clusterkit_base::clock::{Clock, SystemClock};
 use clusterkit_base::tasks::Execution;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::CustomHash;
@@ -80,7 +80,7 @@ pub struct RaftOptions {
     /// Where this member writes to disk. Default: on its own thread.
     pub execution: Execution,
     /// The source of wall-clock time. Default: the system clock.
-    pub wall_clock: Arc<dyn WallClock>,
+    pub clock: Arc<dyn Clock>,
     /// The hash function that topologies use if the cluster is configured with this custom hash.
     /// Default none.
     pub key_hasher: Option<CustomHash>,
@@ -110,7 +110,7 @@ impl RaftOptions {
             member_timeout: Duration::from_secs(3),
             seeds: Vec::new(),
             execution: Execution::default(),
-            wall_clock: Arc::new(SystemWallClock),
+            clock: Arc::new(SystemClock::new()),
             key_hasher: None,
         }
     }

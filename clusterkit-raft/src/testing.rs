@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clusterkit_base::clock::SystemWallClock;
+use clusterkit_base::clock::SystemClock;
 use clusterkit_base::storage::{Storage, StorageError};
 use clusterkit_base::tasks::Execution;
 use clusterkit_base::views::ViewCell;
@@ -91,7 +91,7 @@ where
         let view = Arc::new(ViewCell::new(
             RaftId(1),
             Arc::default(),
-            Arc::new(SystemWallClock),
+            Arc::new(SystemClock::new()),
         ));
         let machine = StateMachine::open(Arc::clone(&storage), writer, view, Execution::Threads)
             .map_err(|error| unusable(&error))?;

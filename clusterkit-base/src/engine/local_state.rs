@@ -13,7 +13,7 @@ use clusterkit_core::id::{LogIndex, RaftId};
 use clusterkit_core::state::ClusterState;
 
 use super::EngineError;
-use crate::clock::WallClock;
+use crate::clock::Clock;
 use crate::command;
 use crate::views::{Role, ViewCell};
 
@@ -29,7 +29,7 @@ pub struct LocalState {
 
 impl LocalState {
     /// Returns the state of an empty log.
-    pub fn new(clock: Arc<dyn WallClock>) -> Self {
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             views: ViewCell::new(RaftId(0), Arc::default(), clock),
             applied: Mutex::default(),
@@ -141,11 +141,11 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::clock::SystemWallClock;
+    use crate::clock::SystemClock;
 
     #[test]
     fn custom_data_wakes_only_those_who_watch_its_key() {
-        let local = LocalState::new(Arc::new(SystemWallClock));
+        let local = LocalState::new(Arc::new(SystemClock::new()));
         let wakes = |index, command: Command| {
             let mut waits =
                 [None, Some("a")].map(|key| Box::pin(local.changed_for(local.view().version, key)));

@@ -31,8 +31,7 @@ use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
 pub use clusterkit_core::lease::LeaseTiming;
 use clusterkit_core::node::NodeSpec;
 
-use crate::clock::SystemWallClock;
-pub use crate::clock::WallClock;
+use crate::clock::{Clock, SystemClock};
 pub use crate::codec;
 use crate::storage::Storage;
 use crate::tasks::Execution;
@@ -164,7 +163,7 @@ pub struct EngineContext {
     /// Where blocking work runs.
     pub execution: Execution,
     /// The source of timestamps.
-    pub wall_clock: Arc<dyn WallClock>,
+    pub clock: Arc<dyn Clock>,
 }
 
 impl EngineContext {
@@ -175,7 +174,7 @@ impl EngineContext {
         incarnation: Incarnation,
         storage: Arc<dyn Storage>,
     ) -> Self {
-        let wall_clock: Arc<dyn WallClock> = Arc::new(SystemWallClock);
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
         Self {
             cluster_name: cluster_name.into(),
             cluster: None,
@@ -184,10 +183,10 @@ impl EngineContext {
             leases: LeaseTiming::LAN,
             heartbeat: Duration::from_millis(50),
             election_timeout: Duration::from_millis(300),
-            state: Arc::new(LocalState::new(Arc::clone(&wall_clock))),
+            state: Arc::new(LocalState::new(Arc::clone(&clock))),
             storage,
             execution: Execution::default(),
-            wall_clock,
+            clock,
         }
     }
 }

@@ -242,7 +242,7 @@ pub(super) async fn begin_term(
     suspicion: Option<(&str, i64)>,
 ) -> Result<(), ProposeError> {
     let term = record.value.term + 1;
-    let at = shared.context.wall_clock.wall();
+    let at = shared.context.clock.wall();
     let mut fence = Fence::new(shared, record);
     fence
         .compare

@@ -198,7 +198,7 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
     let etcd = known.log.etcd;
     let mut state = ClusterState::clone(&known.state);
     let mut term = known.term();
-    let at = context.wall_clock.wall();
+    let at = context.clock.wall();
     let index = loop {
         let before = state.applied();
         let last = state.begin_generation(lost, before, at);

@@ -78,7 +78,7 @@ pub(super) async fn adopt(shared: &Shared, spec: NodeSpec) -> Result<Option<Raft
         sleep(context.heartbeat).await;
     }
     let state = &shared.known().state;
-    let at = context.wall_clock.wall();
+    let at = context.clock.wall();
     let live = state.nodes().filter(|node| node.status.is_live());
     let down = Command::MarkDown {
         nodes: live.map(|node| node.raft_id).collect(),

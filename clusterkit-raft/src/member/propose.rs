@@ -177,7 +177,7 @@ impl Local {
             return None;
         }
         let node = self.options.raft_id;
-        let at = self.options.wall_clock.wall();
+        let at = self.options.clock.wall();
         self.encode(&Command::Lead { node, term, at }).ok()
     }
 

@@ -94,7 +94,7 @@ pub async fn find_rejoin(
     options: &RaftOptions,
 ) -> Result<Rejoin, StorageError> {
     previous::keep_state(storage)?;
-    let clock = Arc::clone(&options.wall_clock);
+    let clock = Arc::clone(&options.clock);
     let view = ViewCell::new(options.raft_id, Arc::default(), clock);
     let peers = &Peers::new(options, transport, Arc::new(view));
     let asked = options.seeds.iter().map(|address| async move {

@@ -170,7 +170,7 @@ mod tests {
 
     use async_trait::async_trait;
     use bytes::Bytes;
-    use clusterkit_base::clock::SystemWallClock;
+    use clusterkit_base::clock::SystemClock;
     use clusterkit_base::storage::MemoryStorage;
     use clusterkit_base::transport::{PeerError, PeerHandler, RpcKind, TransportError};
     use clusterkit_base::views::ViewCell;
@@ -254,7 +254,7 @@ mod tests {
     async fn a_request_with_a_forged_term_is_refused() {
         let network = ChannelNetwork::new();
         let member = formed(&network).await;
-        let view = ViewCell::new(RaftId(2), Arc::default(), Arc::new(SystemWallClock));
+        let view = ViewCell::new(RaftId(2), Arc::default(), Arc::new(SystemClock::new()));
         let transport = Arc::new(network.transport("n2:1"));
         let forger = Peers::new(&options(2, "n2"), transport, Arc::new(view));
         let vote = VoteMessage {

@@ -66,13 +66,3 @@ impl Entropy for SystemEntropy {
         uuid::Uuid::new_v4().into_bytes()
     }
 }
-
-/// The clock of a node as its control plane reads it.
-#[derive(Debug)]
-pub(crate) struct WallOf(pub(crate) Arc<dyn Clock>);
-
-impl clusterkit_base::clock::WallClock for WallOf {
-    fn wall(&self) -> clusterkit_core::time::UnixMillis {
-        self.0.wall()
-    }
-}

@@ -19,7 +19,6 @@ use clusterkit_raft::{
     RaftOptions, Rejoin, clear_reverted, find_rejoin, is_reverted, mark_reverted,
 };
 
-use crate::config::environment::WallOf;
 use crate::discovery::Discovery;
 use crate::error::{JoinError, StartError};
 use crate::member::local::{LocalNode, Phase};
@@ -182,7 +181,7 @@ impl Discovery {
             self.local.spec.peer_address(),
         );
         options.seeds = members.iter().map(ToString::to_string).collect();
-        options.wall_clock = Arc::new(WallOf(Arc::clone(&self.clock)));
+        options.clock = Arc::clone(&self.clock);
         self.transport.identify(cluster, me);
         let found = find_rejoin(storage, self.transport.clone(), &options).await;
         let found = found.map_err(failed)?;

@@ -26,7 +26,6 @@ use super::membership::{
 };
 use super::outcome::Aborted;
 use super::retries::Retries;
-use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member, save};
 use crate::lifecycle::join::{check_key_hasher, request_admission, wanted};
@@ -308,8 +307,8 @@ fn context(inner: &Inner) -> EngineContext {
     context.heartbeat = settings.timing.raft_heartbeat;
     context.election_timeout = settings.timing.election.0;
     context.execution = settings.environment.execution;
-    context.wall_clock = Arc::new(WallOf(Arc::clone(&inner.clock)));
-    context.state = Arc::new(LocalState::new(Arc::clone(&context.wall_clock)));
+    context.clock = Arc::clone(&inner.clock);
+    context.state = Arc::new(LocalState::new(Arc::clone(&context.clock)));
     if let Some(own) = settings.config.hash.algorithm.custom() {
         context.state.set_key_hasher(own);
     }

@@ -24,7 +24,6 @@ use super::floor::reach_floor;
 use super::outcome::{Aborted, abandon};
 use super::retries::Retries;
 use crate::config::address::HostPort;
-use crate::config::environment::WallOf;
 use crate::driver;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member};
@@ -312,7 +311,7 @@ async fn open_control(
     options.seeds = met.chain(seeds).collect();
     options.key_hasher = inner.settings.config.hash.algorithm.custom();
     options.execution = inner.settings.environment.execution;
-    options.wall_clock = Arc::new(WallOf(Arc::clone(&inner.clock)));
+    options.clock = Arc::clone(&inner.clock);
     let transport: Arc<dyn Transport> = Arc::<Routes>::clone(&inner.transport);
     let opened = RaftControlPlane::open(Arc::clone(&inner.local.storage), transport, options).await;
     let control = opened.map_err(control_error)?;
