@@ -72,8 +72,6 @@ pub use call::Call;
 pub use call::scatter::Scatter;
 pub use client::Client;
 pub use clusterkit_base::net;
-#[doc(hidden)] // for the simulator
-pub use clusterkit_base::tasks::without_threads;
 pub use clusterkit_core::config::ConfigError;
 pub use clusterkit_core::hash::{CustomHash, HashAlgorithm, KeyHasher, Reduction};
 pub use clusterkit_core::id::{ClusterId, DiskId, Epoch, Incarnation, NodeId, PartitionId, RaftId};

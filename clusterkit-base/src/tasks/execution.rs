@@ -17,6 +17,18 @@ pub enum Execution {
 }
 
 impl Execution {
+    /// Returns the execution of the enclosing [`Self::scope`], or the default. It is for code that
+    /// runs outside a node, and so has no settings that name one.
+    #[must_use]
+    pub fn current() -> Self {
+        CURRENT.try_with(|current| *current).unwrap_or_default()
+    }
+
+    /// Runs `work` with `self` as the [current](Self::current) execution.
+    pub async fn scope<T>(self, work: impl Future<Output = T>) -> T {
+        CURRENT.scope(self, work).await
+    }
+
     /// Starts `work` at once and returns a future with its result. Dropping the future does not
     /// stop the work. Must be called within a tokio runtime. If `work` panics, the error is the
     /// message of the panic.
@@ -55,24 +67,8 @@ enum Begun<T> {
     Elsewhere(tokio::task::JoinHandle<T>),
 }
 
-/// Runs `work` on a thread that may block. Dropping the future does not stop it.
-pub async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-) -> std::io::Result<T> {
-    match INLINE.try_with(|()| ()) {
-        Ok(()) => work(),
-        Err(_) => tokio::task::spawn_blocking(work).await?,
-    }
-}
-
 tokio::task_local! {
-    static INLINE: ();
-}
-
-/// Runs `work` so that its file access blocks the calling task instead of using another thread.
-/// This is for simulations, which have no other threads.
-pub async fn without_threads<T>(work: impl Future<Output = T>) -> T {
-    INLINE.scope((), work).await
+    static CURRENT: Execution;
 }
 
 #[cfg(test)]
@@ -90,5 +86,12 @@ mod tests {
         let there = |execution: Execution| execution.run(|| std::thread::current().id());
         assert_eq!(there(Execution::Inline).await, Ok(here));
         assert_ne!(there(Execution::Threads).await, Ok(here));
+    }
+
+    #[tokio::test]
+    async fn a_scope_sets_the_execution_only_for_its_work() {
+        let inside = Execution::Inline.scope(async { Execution::current() });
+        assert_eq!(inside.await, Execution::Inline);
+        assert_eq!(Execution::current(), Execution::Threads);
     }
 }

@@ -15,7 +15,7 @@ use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 
-pub use execution::{Execution, run_blocking, without_threads};
+pub use execution::Execution;
 pub use group::TaskGroup;
 pub use threads::{Worker, detached_thread, repeat, repeat_during, run_on_thread};
 

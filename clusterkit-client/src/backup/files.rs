@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable as _};
 use bytes::Bytes;
-use clusterkit_base::tasks::run_blocking;
+use clusterkit_base::tasks::Execution;
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
 
@@ -39,7 +39,8 @@ async fn access<T: Send + 'static>(
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Result<T, BackupError> {
     let owned = path.to_owned();
-    let done = run_blocking(move || work(&owned)).await;
+    let done = Execution::current().run(move || work(&owned)).await;
+    let done = done.unwrap_or_else(|panic| Err(io::Error::other(panic)));
     let path = path.to_owned();
     done.map_err(|source| BackupError::Io { path, source })
 }

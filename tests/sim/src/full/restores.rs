@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clusterkit::error::describe;
 use clusterkit::load::Balancing;
-use clusterkit_client::without_threads;
+use clusterkit_base::tasks::Execution;
 use clusterkit_examples::kv::Medium;
 use clusterkit_sim::check::records::Copies;
 use clusterkit_sim::check::{ClientOperation, History, Outcome};
@@ -98,7 +98,8 @@ impl Restores {
         let directory =
             tempfile::tempdir().expect("invariant: a simulation may write temporary files");
         let begun = client.true_time();
-        let is_done = without_threads(backups(client).backup(&directory))
+        let is_done = Execution::Inline
+            .scope(backups(client).backup(&directory))
             .await
             .is_ok();
         client.observer().note(format_args!("backup: {is_done}"));
@@ -117,7 +118,9 @@ impl Restores {
         let (first, last) = begun.unwrap_or((now, now));
         self.progress().begun = Some((first, if is_unfinished { last } else { now }));
         self.progress().is_unfinished = true;
-        let restored = without_threads(backups(client).restore(&*directory)).await;
+        let restored = Execution::Inline
+            .scope(backups(client).restore(&*directory))
+            .await;
         let restored = restored.map(drop).map_err(|error| describe(&error));
         client
             .observer()
