@@ -120,6 +120,32 @@ fn the_text_of_an_application_does_not_mean_a_full_disk() {
 }
 
 #[test]
+fn a_full_disk_of_the_previous_release_stays_full_when_the_level_rises() {
+    let mut world = World::default();
+    let mut first = bootstrap(1, 3);
+    if let Command::Bootstrap { node, .. } = &mut first {
+        node.feature_level = 12;
+    }
+    world.ok(first);
+    for number in [2, 3] {
+        world.ok(join(spec(number), None));
+        world.ok(activate(number));
+    }
+    world.plan(&[(0, &[1, 2, 3])]);
+    report(&mut world, 3, Health::Unhealthy, "disk full: 0 bytes");
+    assert_eq!(world.state.feature_level(), 12);
+    assert_eq!(world.state.full_replicas(PartitionId(0)).0, 1);
+
+    let mut upgraded = restarted(&world.state, 1);
+    if let Command::Announce { spec, .. } = &mut upgraded {
+        spec.feature_level = 13;
+    }
+    world.ok(upgraded);
+    assert_eq!(world.state.feature_level(), 13);
+    assert_eq!(world.state.full_replicas(PartitionId(0)).0, 1);
+}
+
+#[test]
 fn beside_a_full_disk_only_its_own_node_may_stop() {
     let mut world = three_nodes();
     report_full_disk(&mut world, 3);
