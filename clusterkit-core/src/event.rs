@@ -460,6 +460,20 @@ pub struct PartitionsChanged<N = RaftId> {
     pub changes: Vec<PartitionChanged<N>>,
 }
 
+impl<N> PartitionsChanged<N> {
+    /// Returns the number of partitions that failed over to a new primary.
+    #[must_use]
+    pub fn failovers(&self) -> usize {
+        let is_takeover = |change: &PartitionChanged<N>| {
+            change.reason == ChangeReason::Failover && change.role == Role::Primary
+        };
+        let by_partition = self.changes.chunk_by(|a, b| a.partition == b.partition);
+        by_partition
+            .filter(|changes| changes.iter().any(is_takeover))
+            .count()
+    }
+}
+
 /// A partition entered another stage or changed its primary. Each affected node has its own record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionChanged<N = RaftId> {

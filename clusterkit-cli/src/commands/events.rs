@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clusterkit_base::input::escaped;
+use clusterkit_core::event::EventKind;
 use clusterkit_core::id::EventSeq;
 use clusterkit_core::text::canonical_name;
 use clusterkit_http::api::v1::{EventDocument, EventsDocument};
@@ -34,9 +35,12 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
                 .split(|character: char| character.is_whitespace() || ",:;".contains(character));
             words.any(|word| canonical_name(word) == canonical_name(node))
         };
-        // One plan causes many of these events, so they are hidden by default. After a failure, the
-        // event's text says more, and it is shown.
-        let is_detail = kind == Some("partitions_changed") && event.text.ends_with(" changed");
+        // One plan causes many of these events, so they are hidden by default, unless they report a
+        // failover.
+        let is_detail = matches!(
+            &event.kind,
+            Some(EventKind::PartitionsChanged(changed)) if changed.failovers() == 0
+        );
         (kinds.is_empty() && !is_detail || kinds.iter().any(is_kind))
             && args.since.is_none_or(is_recent)
             && args.node.as_ref().is_none_or(names)

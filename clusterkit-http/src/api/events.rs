@@ -8,9 +8,7 @@ use std::time::Duration;
 use clusterkit_base::input;
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::config::ConfigError;
-use clusterkit_core::event::{
-    ChangeReason, Event, EventKind, LeaveReason, PartitionLost, PlanTrigger, Role,
-};
+use clusterkit_core::event::{Event, EventKind, LeaveReason, PartitionLost, PlanTrigger};
 use clusterkit_core::id::{Epoch, EventSeq, LogIndex, RaftId};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::counted;
@@ -155,22 +153,13 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
     };
     let partitions = |number: u32| counted(number as usize, "partition");
     match &event.kind {
-        EventKind::PartitionsChanged(changed) => {
-            let mut taken: Vec<_> = (changed.changes.iter())
-                .filter(|change| {
-                    change.reason == ChangeReason::Failover && change.role == Role::Primary
-                })
-                .map(|change| change.partition)
-                .collect();
-            taken.dedup();
-            match taken.len() {
-                0 => format!("{} changed", partitions(changed.partitions)),
-                taken => {
-                    let taken = counted(taken, "partition");
-                    format!("{taken} failed over to a new primary")
-                }
+        EventKind::PartitionsChanged(changed) => match changed.failovers() {
+            0 => format!("{} changed", partitions(changed.partitions)),
+            failovers => {
+                let failed = counted(failovers, "partition");
+                format!("{failed} failed over to a new primary")
             }
-        }
+        },
         EventKind::NodeJoined(details) if details.is_bootstrap => {
             format!("{} formed the cluster", name(details.node))
         }
