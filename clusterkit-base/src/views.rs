@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use clusterkit_core::control::{Leadership, View};
 use clusterkit_core::explain::PlanHistory;
 use clusterkit_core::hash::CustomHash;
@@ -28,6 +28,9 @@ pub struct ViewCell {
     /// The current view, for lock-free reads. Invariant: it is never older than the view in
     /// `sender`.
     newest: ArcSwap<View>,
+    /// The topology of `newest`, for lookups, whose results must not keep a whole state alive.
+    /// Invariant: it is never older than that view.
+    topology: ArcSwap<Topology>,
     sender: watch::Sender<Arc<View>>,
     /// The tasks that wait for a change of the cluster, grouped by the key of custom data that they
     /// also watch.
@@ -72,6 +75,7 @@ impl ViewCell {
         Self {
             this: AtomicU64::new(this.0),
             newest: ArcSwap::new(Arc::clone(&view)),
+            topology: ArcSwap::new(Arc::clone(&view.topology)),
             sender: watch::Sender::new(view),
             subjects: Mutex::default(),
             wakes_all: AtomicBool::new(true),
@@ -88,9 +92,21 @@ impl ViewCell {
         self.newest.load_full()
     }
 
+    /// Returns the current view for a short use, without changing its reference count.
+    #[inline]
+    pub fn load(&self) -> Guard<Arc<View>> {
+        self.newest.load()
+    }
+
     /// Calls `read` with the current view, without cloning it.
     pub fn read<T>(&self, read: impl FnOnce(&View) -> T) -> T {
         read(&self.newest.load())
+    }
+
+    /// Returns the current topology, without changing its reference count.
+    #[inline]
+    pub fn topology(&self) -> Guard<Arc<Topology>> {
+        self.topology.load()
     }
 
     /// Returns a receiver of all later views.
@@ -262,6 +278,9 @@ impl ViewCell {
             next.committed = LogIndex(committed);
             next.version += 1;
             let before = std::mem::replace(current, Arc::new(next));
+            if !Arc::ptr_eq(&before.topology, &current.topology) {
+                self.topology.store(Arc::clone(&current.topology));
+            }
             self.newest.store(Arc::clone(current));
             self.wake_subjects(&before, current);
             true

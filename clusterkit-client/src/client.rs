@@ -15,7 +15,9 @@ use crate::budget::Budget;
 use crate::error::NodeFailure;
 use crate::shared::{Shared, Wanted};
 use crate::typed::Sender;
-use crate::{Call, RefreshError, RetryBudget, RetryPolicy, RoutingPolicy, Target, TargetRole};
+use crate::{
+    Call, NodeRef, RefreshError, RetryBudget, RetryPolicy, RoutingPolicy, Target, TargetRole,
+};
 
 /// The primary of a partition, and the epoch of its last change.
 pub(crate) type Route = (Option<RaftId>, Epoch);
@@ -97,17 +99,14 @@ impl Client {
     ///
     /// # Errors
     /// [`LookupError::NoPrimary`] while the partition has none.
+    #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Target, LookupError> {
-        let topology = self.topology();
+        let topology = self.inner.shared.current();
         let found = topology.locate(key)?;
-        let member = found.primary.raft_id;
         let partition = found.partition;
-        Target::of(&topology, member, partition, TargetRole::Primary).ok_or_else(|| {
-            LookupError::NoPrimary {
-                partition,
-                epoch: topology.epoch(),
-            }
-        })
+        let index = found.primary_index();
+        let primary = NodeRef::new(topology, index);
+        Ok(Target::new(primary, partition, TargetRole::Primary))
     }
 
     /// Returns every node that a write of `partition` must reach, from one snapshot: the primary,

@@ -56,6 +56,7 @@ mod follow;
 mod foreign;
 mod http_source;
 pub mod lock;
+mod node_ref;
 mod request_id;
 mod retry;
 mod round_robin;
@@ -86,6 +87,7 @@ pub use clusterkit_http::client as http;
 pub use clusterkit_tls::{Token, TokenError};
 pub use error::{CallError, ConnectError, NodeFailure, RefreshError};
 pub use http_source::{HttpSource, HttpSourceTimeouts, secured_http};
+pub use node_ref::NodeRef;
 pub use retry::{
     CallFailure, CallOutcome, Decision, ExponentialBackoff, FailedAttempt, RetryPolicy,
 };

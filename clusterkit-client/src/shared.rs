@@ -73,6 +73,7 @@ impl Shared {
     }
 
     /// Like [`Self::topology`], but cheaper if the result is held only briefly.
+    #[inline]
     pub(crate) fn current(&self) -> arc_swap::Guard<Arc<Topology>> {
         self.topology.load()
     }

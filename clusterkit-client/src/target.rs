@@ -3,9 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
+use arc_swap::Guard;
 use clusterkit_core::id::{Epoch, NodeId, PartitionId, RaftId};
 use clusterkit_core::node::Node;
 use clusterkit_core::topology::Topology;
+
+use crate::NodeRef;
 
 /// Role of a node for a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -43,8 +46,7 @@ impl fmt::Display for TargetRole {
 /// that knows another epoch can then respond with 421, and one retry is enough. Cloning is cheap.
 #[derive(Clone)]
 pub struct Target {
-    topology: Arc<Topology>,
-    node: Arc<Node>,
+    node: NodeRef,
     partition: PartitionId,
     role: TargetRole,
     pub(crate) request_id: Option<u128>,
@@ -57,13 +59,20 @@ impl Target {
         partition: PartitionId,
         role: TargetRole,
     ) -> Option<Self> {
-        Some(Self {
-            node: Arc::clone(topology.member(member)?),
-            topology: Arc::clone(topology),
+        let by_id = |node: &Arc<Node>| node.raft_id;
+        let index = topology.nodes().binary_search_by_key(&member, by_id).ok()?;
+        let node = NodeRef::new(Guard::from_inner(Arc::clone(topology)), index);
+        Some(Self::new(node, partition, role))
+    }
+
+    #[inline]
+    pub(crate) const fn new(node: NodeRef, partition: PartitionId, role: TargetRole) -> Self {
+        Self {
+            node,
             partition,
             role,
             request_id: None,
-        })
+        }
     }
 
     /// Returns the node's id.
@@ -92,7 +101,7 @@ impl Target {
     }
 
     pub(crate) fn shared_node(&self) -> Arc<Node> {
-        Arc::clone(&self.node)
+        self.node.to_shared()
     }
 
     /// Returns the partition.
@@ -110,7 +119,7 @@ impl Target {
     /// Returns the epoch of the partition's last ownership change: the fencing value of a write.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        self.topology.partition_epoch(self.partition)
+        self.topology().partition_epoch(self.partition)
     }
 
     /// Returns the id that all attempts of a [deduplicated](crate::Call::deduplicated) call must
@@ -122,8 +131,8 @@ impl Target {
 
     /// Returns the snapshot that the target was chosen from.
     #[must_use]
-    pub const fn topology(&self) -> &Arc<Topology> {
-        &self.topology
+    pub fn topology(&self) -> &Arc<Topology> {
+        self.node.topology()
     }
 }
 

@@ -231,10 +231,18 @@ pub struct Location<'a> {
     pub primary: &'a Node,
     /// The epoch of the partition, used to fence former primaries.
     pub epoch: Epoch,
+    primary_index: u16,
     topology: &'a Topology,
 }
 
 impl<'a> Location<'a> {
+    /// Returns the index of the primary in [`Topology::nodes`].
+    #[must_use]
+    #[inline]
+    pub const fn primary_index(&self) -> usize {
+        self.primary_index as usize
+    }
+
     /// Returns the other members in order of preference. Writes must reach more nodes: see
     /// [`Topology::write_set`].
     pub fn replicas(&self) -> impl Iterator<Item = &'a Node> + use<'a> {
@@ -458,6 +466,7 @@ impl Topology {
             partition,
             primary,
             epoch: row.epoch,
+            primary_index: row.primary,
             topology: self,
         })
     }
@@ -528,6 +537,7 @@ impl Topology {
 
     /// Returns every member of the cluster, in order of joining.
     #[must_use]
+    #[inline]
     pub fn nodes(&self) -> &[Arc<Node>] {
         &self.nodes
     }

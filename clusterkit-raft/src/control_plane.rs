@@ -353,10 +353,12 @@ impl RaftControlPlane {
         self.inner.node.options.raft_id
     }
 
-    /// Calls `read` with the latest view. Unlike [`ControlPlane::view`], this touches no shared
-    /// reference count.
-    pub fn read_view<T>(&self, read: impl FnOnce(&View) -> T) -> T {
-        self.inner.node.view.read(read)
+    /// Returns the cell in which the views are published. Unlike [`ControlPlane::view`], it can be
+    /// read without changing a shared reference count.
+    #[must_use]
+    #[inline]
+    pub fn views(&self) -> &ViewCell {
+        &self.inner.node.view
     }
 
     /// Returns the cluster that this member belongs to.
@@ -524,7 +526,7 @@ impl ControlPlane for RaftControlPlane {
         let limit = self.inner.node.options.member_timeout;
         let answers = |id: &&RaftId| **id == this || membership::heard(&metrics, id.0, limit);
         // Raft reports a new leader only after an fsync.
-        let is_deposed = self.read_view(|view| view.leadership.term) > metrics.current_term;
+        let is_deposed = self.views().read(|view| view.leadership.term) > metrics.current_term;
         let is_leader = metrics.state.is_leader() && !is_deposed;
         let answering = is_leader.then(|| voters.iter().filter(answers).count());
         let others = voters.iter().chain(&learners).filter(|id| **id != this);

@@ -92,6 +92,7 @@ pub mod cluster {
     //! snapshot that answers lookups. [`status`](crate::status) says whether the cluster is
     //! healthy.
 
+    pub use clusterkit_client::NodeRef;
     pub use clusterkit_core::config::ClusterConfig;
     pub use clusterkit_core::control::View;
     pub use clusterkit_core::level::FEATURE_LEVEL;

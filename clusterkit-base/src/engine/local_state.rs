@@ -109,9 +109,11 @@ impl LocalState {
         self.views.current()
     }
 
-    /// Calls `read` with the last published view, without cloning it.
-    pub fn read_view<T>(&self, read: impl FnOnce(&View) -> T) -> T {
-        self.views.read(read)
+    /// Returns the cell in which the views are published.
+    #[doc(hidden)] // for the node's lookups
+    #[inline]
+    pub const fn views(&self) -> &ViewCell {
+        &self.views
     }
 
     /// Waits for a view with a version above `after`.

@@ -100,7 +100,9 @@ impl Discovery {
         let Some((control, id)) = self.raft.try_control().zip(requester.raft_id) else {
             return;
         };
-        let logged = control.read_view(|view| Some(view.state.node(id)?.incarnation));
+        let logged = control
+            .views()
+            .read(|view| Some(view.state.node(id)?.incarnation));
         let named = response.knows.iter_mut().find(|peer| *peer == requester);
         if let Some((named, logged)) = named.zip(logged) {
             named.incarnation = logged;

@@ -10,6 +10,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use clusterkit_base::engine::{ExternalLog, LocalState};
+use clusterkit_base::views::ViewCell;
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::id::RaftId;
 use clusterkit_raft::RaftControlPlane;
@@ -67,12 +68,12 @@ impl Control {
         }
     }
 
-    /// Calls `read` with the current view, without cloning it. Lookups take this path.
+    /// Returns the cell from which lookups read the current view.
     #[inline]
-    pub(crate) fn read_view<T>(&self, read: impl FnOnce(&View) -> T) -> T {
+    pub(crate) fn views(&self) -> &ViewCell {
         match self {
-            Self::Raft(raft) => raft.read_view(read),
-            Self::External { state, .. } => state.read_view(read),
+            Self::Raft(raft) => raft.views(),
+            Self::External { state, .. } => state.views(),
         }
     }
 

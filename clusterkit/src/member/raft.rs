@@ -38,6 +38,7 @@ impl RaftHandle {
     }
 
     /// Returns the control plane of a node that has started.
+    #[inline]
     pub(crate) fn control(&self) -> &Control {
         self.control
             .get()

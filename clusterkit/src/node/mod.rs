@@ -21,6 +21,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use clusterkit_base::tasks::Task;
+use clusterkit_client::NodeRef;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::AckMode;
 use clusterkit_core::control::{ControlStats, View};
@@ -89,12 +90,17 @@ pub struct Located {
     /// The key's partition.
     pub partition: PartitionId,
     /// The node that serves writes.
-    pub primary: Arc<Node>,
-    /// The replicas, in order of preference. Writes must reach more nodes: see
-    /// [`ClusterKit::write_set`].
-    pub replicas: Vec<Arc<Node>>,
+    pub primary: NodeRef,
     /// The partition's epoch, for use as a fencing token.
     pub epoch: Epoch,
+}
+
+impl Located {
+    /// Returns the replicas, in order of preference. Writes must reach more nodes: see
+    /// [`ClusterKit::write_set`].
+    pub fn replicas(&self) -> impl Iterator<Item = &Node> {
+        self.primary.topology().replicas(self.partition)
+    }
 }
 
 /// A summary of the cluster as this node knows it.
@@ -159,7 +165,7 @@ impl ClusterKit {
     #[must_use]
     pub fn topology(&self) -> Arc<Topology> {
         let control = self.inner.raft.control();
-        let topology = control.read_view(|view| Arc::clone(&view.topology));
+        let topology = control.views().read(|view| Arc::clone(&view.topology));
         if !self.inner.local.is_over() || topology.node_id().is_none() {
             return topology;
         }
@@ -171,23 +177,22 @@ impl ClusterKit {
     #[must_use]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
         let control = self.inner.raft.control();
-        control.read_view(|view| view.topology.partition(key))
+        control.views().read(|view| view.topology.partition(key))
     }
 
     /// Returns the location of `key`: partition, primary, replicas and epoch from one snapshot.
     ///
     /// # Errors
     /// [`LookupError::NoPrimary`] while no in-sync replica of the partition is up.
+    #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Located, LookupError> {
-        let topology = self.topology();
+        let topology = self.inner.raft.control().views().topology();
         let found = topology.locate(key)?;
-        let shared = |node: &Node| topology.member(node.raft_id).map(Arc::clone);
-        let primary = shared(found.primary).expect("invariant: the node table has all members");
+        let index = found.primary_index();
         Ok(Located {
             partition: found.partition,
-            primary,
-            replicas: found.replicas().filter_map(shared).collect(),
             epoch: found.epoch,
+            primary: NodeRef::new(topology, index),
         })
     }
 
@@ -256,10 +261,12 @@ impl ClusterKit {
     /// topology, as in [`Topology::is_primary`].
     #[must_use]
     pub fn is_primary(&self, partition: PartitionId) -> bool {
-        let view = self.view();
-        let needs_lease =
-            view.state.config().strict_lease || self.inner.local.is_in_second_cluster();
-        view.topology.is_primary(partition) && (!needs_lease || self.ownership(partition).is_ok())
+        let (is_named, is_strict) = self.inner.raft.control().views().read(|view| {
+            let is_named = view.topology.is_primary(partition);
+            (is_named, view.state.config().strict_lease)
+        });
+        let needs_lease = is_strict || self.inner.local.is_in_second_cluster();
+        is_named && (!needs_lease || self.ownership(partition).is_ok())
     }
 
     /// Returns a proof that this node is the only one that may act as primary of `partition`. The

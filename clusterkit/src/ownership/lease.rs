@@ -223,7 +223,7 @@ impl OwnershipManager {
         }
         loop {
             let member = self.member.published.load();
-            let view = self.raft.view();
+            let view = self.raft.control().views().load();
             // The lease and the state must be current at the same moment. Combined with a newer
             // lease, an older state could name this node as the primary of a partition that it has
             // released.

@@ -46,7 +46,7 @@ async fn three_nodes_agree_and_balance() {
     }
     let found = cluster.nodes[2].locate(b"user:123").unwrap();
     assert_eq!(found.partition, cluster.nodes[0].partition(b"user:123"));
-    assert_eq!(found.replicas.len(), 2);
+    assert_eq!(found.replicas().count(), 2);
     wait_until("one node is primary", || {
         let primaries = cluster.nodes.iter();
         let primaries = primaries.filter(|node| node.is_primary(found.partition));
