@@ -1,13 +1,10 @@
-//! A tonic client for the gRPC services of a node, for the tests of `clusterkit-http` and
-//! `clusterkit`.
-
-#[rustfmt::skip]
-#[path = "../clusterkit-http/src/grpc/proto.rs"]
-pub(crate) mod proto;
+//! A tonic client for the gRPC services of a node, for the unit tests and the integration tests
+//! of `clusterkit`.
 
 use std::time::Duration;
 
 use clusterkit_base::net::{Destination, Expect, Network};
+pub(crate) use clusterkit_http::grpc::proto;
 use clusterkit_http::http2::Http2Connection;
 use futures_util::{Stream, stream};
 use prost::Message;

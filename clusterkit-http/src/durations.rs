@@ -6,9 +6,6 @@ use prometheus_client::metrics::family::{Family, MetricConstructor};
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// The bucket bounds for request latency, in seconds.
-const REQUEST_BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0];
-
 /// The labels of one series.
 pub(crate) type Labels = Vec<(&'static str, String)>;
 
@@ -42,12 +39,6 @@ impl DurationHistogram {
         }
     }
 
-    /// Creates the request latency histogram.
-    pub(crate) fn of_requests() -> Self {
-        let help = "Time from the end of a request to its response";
-        Self::new("request_duration", help, REQUEST_BOUNDS)
-    }
-
     /// Creates the series with these labels up front, so that its first observation shows as an
     /// increase.
     #[must_use]
@@ -70,7 +61,8 @@ impl DurationHistogram {
         DurationSeries(self.series.get_or_create(&owned(labels)).clone())
     }
 
-    pub(crate) fn register(&self, registry: &mut Registry) {
+    /// Adds this histogram to `registry`.
+    pub fn register(&self, registry: &mut Registry) {
         let unit = prometheus_client::registry::Unit::Seconds;
         registry.register_with_unit(self.name, self.help, unit, self.series.clone());
     }

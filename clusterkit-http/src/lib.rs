@@ -4,9 +4,8 @@
 //! `clusterkit` and `clusterkit-client` re-export, such as [`client`] and `transport`.
 //!
 //! [`api`] has all JSON documents, [`client`] is a small keep-alive HTTP/1.1 client with
-//! server-sent events. The default feature `server` adds `server` (the listener), `routes` (the
-//! endpoints of a node, over a `backend::Backend`) and `transport` (requests between nodes).
-//! Clients turn this feature off, because they need none of that.
+//! server-sent events. The default feature `server` adds `server` (the listener) and `transport`
+//! (requests between nodes). Clients turn this feature off, because they need neither.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -34,7 +33,7 @@
 //! }
 //! ```
 //!
-//! The embedded node, which implements the backend, is in the crate `clusterkit`. The rules of the
+//! The endpoints of a node are in the crate `clusterkit`, with the node. The rules of the
 //! cluster are in `clusterkit-core`. Public signatures contain no hyper types, except in the
 //! modules `tower` and `http2`.
 //!
@@ -44,24 +43,21 @@
 //!
 //! | feature | effect |
 //! | --- | --- |
-//! | `server` (default) | Adds the server, the endpoints of a node and the transport between nodes |
-//! | `dashboard` | Serves the dashboard at `/ui/`. Enables `server` |
+//! | `server` (default) | Adds the server and the transport between nodes |
 //! | `tower` | Connects tower services with the server and the client. Enables `server` |
 //! | `http2` | Adds an HTTP/2 client connection over a [`Network`](clusterkit_base::net::Network) |
-//! | `grpc` | Adds the gRPC service of a node, and gRPC between nodes. Enables `tower` and `http2` |
-//! | `openapi` | Adds `routes::openapi`, the OpenAPI document of the endpoints. Enables `server` |
+//! | `grpc` | Adds the messages and the framing of gRPC, and gRPC between nodes. Enables `tower` and `http2` |
+//! | `openapi` | Gives the documents a JSON schema, for the OpenAPI document |
 //! | `opentelemetry` | Propagates the trace context in requests |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod api;
-#[cfg(feature = "server")]
-pub mod backend;
 pub mod calls;
 pub mod client;
 #[cfg(feature = "server")]
 mod durations;
 #[cfg(feature = "grpc")]
-mod grpc;
+pub mod grpc;
 pub mod headers;
 #[cfg(feature = "http2")]
 pub mod http2;
@@ -73,8 +69,6 @@ mod method;
 #[cfg(feature = "server")]
 pub mod metrics;
 pub mod query;
-#[cfg(feature = "server")]
-pub mod routes;
 #[cfg(feature = "server")]
 pub mod server;
 #[cfg(feature = "tower")]

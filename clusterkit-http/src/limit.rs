@@ -35,7 +35,8 @@ impl ProcessLimit {
     /// The file descriptors of the process.
     const OPEN_FILES: Self = Self("open_files");
     pub(crate) const STREAMS: Self = Self("streams");
-    pub(crate) const WATCHES: Self = Self("watches");
+    /// The open watches of a node.
+    pub const WATCHES: Self = Self("watches");
     pub(crate) const BODY_BUDGET: Self = Self("body_budget");
 
     const ALL: [Self; 5] = [
@@ -68,7 +69,9 @@ impl ProcessLimit {
         is_reached
     }
 
-    pub(crate) fn metric() -> Metric {
+    /// Returns the counter of the refusals at each limit.
+    #[must_use]
+    pub fn metric() -> Metric {
         let counters = Counters::new(
             "limit_reached",
             "Times that clients have reached a limit of this process",

@@ -21,7 +21,8 @@ pub enum Metric {
 }
 
 impl Metric {
-    pub(crate) fn register(&self, registry: &mut Registry) {
+    /// Adds this metric to `registry`.
+    pub fn register(&self, registry: &mut Registry) {
         match self {
             Self::Counters(metric) => {
                 registry.register(metric.name, metric.help, metric.series.clone())

@@ -12,7 +12,7 @@ pub mod proxy;
 pub mod rules;
 mod upload;
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
@@ -38,7 +38,6 @@ use tracing::Span;
 use crate::Method;
 use crate::api::{Problem, ProblemCode};
 use crate::headers::{EPOCH, FORWARDED, UNSEEN};
-use crate::routes::ClusterApi;
 use crate::server::tunnel::{Tunnel, is_upgrade};
 use crate::server::{Closing, Content, Handler, Request, Response, finish, mark_refusal};
 use crate::trace;
@@ -257,16 +256,22 @@ impl Handler for Unserved {
 
 /// The endpoints of a node as a service, for the application's own server. Nodes do not reach each
 /// other through it: they must use the cluster port.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Endpoints {
-    api: Arc<ClusterApi>,
+    api: Arc<dyn Handler>,
     closing: Closing,
+}
+
+impl fmt::Debug for Endpoints {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoints").finish_non_exhaustive()
+    }
 }
 
 impl Endpoints {
     /// Returns the endpoints of `api`. Watches and event streams end when `closing` is cancelled.
     #[must_use]
-    pub fn new(api: ClusterApi, closing: CancellationToken) -> Self {
+    pub fn new(api: impl Handler, closing: CancellationToken) -> Self {
         Self {
             api: Arc::new(api),
             closing: Closing(closing),
@@ -279,12 +284,6 @@ impl Endpoints {
         B::Error: Into<BodyError>,
     {
         let (head, body) = request.into_parts();
-        let path = head.uri.path();
-        if self.api.is_for_nodes(path) {
-            let message = "nodes use the port of the cluster";
-            let problem = Problem::new(ProblemCode::NotFound, message);
-            return Response::json(problem.status(), &problem);
-        }
         // The application's server does not identify the caller.
         let caller = Caller {
             address: SocketAddr::from(([0; 4], 0)),

@@ -1,8 +1,8 @@
 //! The transports for RPCs between nodes. [`PeerTransport`] selects one.
 //!
 //! The default is [`HttpTransport`]: `POST /peer/v1/<kind>` with binary bodies. The feature `grpc`
-//! adds `GrpcTransport`, and an application can implement [`CustomTransport`]. [`crate::routes`]
-//! receives the requests of all three, with the same checks. `clusterkit-raft` defines the bodies
+//! adds `GrpcTransport`, and an application can implement [`CustomTransport`]. [`receive`]
+//! takes the requests of all three, after the same checks. `clusterkit-raft` defines the bodies
 //! of the Raft kinds, and `clusterkit` defines the others.
 
 mod custom;
@@ -11,6 +11,7 @@ mod frame;
 mod grpc;
 mod http1;
 mod inbox;
+mod receiver;
 mod rpc;
 
 use std::sync::Arc;
@@ -22,9 +23,9 @@ pub use custom::FramedTransport;
 #[cfg(feature = "grpc")]
 pub use grpc::GrpcTransport;
 pub use http1::HttpTransport;
-pub(crate) use http1::uses_link;
 pub use inbox::attach_inbox;
-pub(crate) use rpc::{PEER_PATH, SNAPSHOT_MAX_BYTES};
+pub use receiver::{PeerEndpoint, PeerIdentity, is_peer_path, receive, takes_link};
+pub use rpc::PEER_PATH;
 
 /// How a node sends RPCs to other nodes.
 #[derive(Clone, Debug, Default)]

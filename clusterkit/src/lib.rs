@@ -69,6 +69,7 @@ pub mod admin;
 mod config;
 mod discovery;
 mod driver;
+mod endpoints;
 pub mod error;
 pub mod hooks;
 mod lifecycle;
@@ -256,6 +257,7 @@ pub mod internal {
     pub use clusterkit_http::tower::{is_grpc, rules};
 
     pub use crate::config::memory::{MemoryBudget, Pool};
+    pub use crate::config::snapshots::Snapshots;
     pub use crate::node::handle::NodeHandle;
     pub use crate::node::local_finding::LocalFinding;
     pub use crate::node::requests::{Attempt, WaitPermit};

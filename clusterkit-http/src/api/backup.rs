@@ -27,7 +27,6 @@ pub const SPLIT_PREFIX: u8 = 0xff;
 /// `GET /v1/backup`: the manifest of a backup that begins now.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ManifestDocument {
     /// The version of the backup format.
     pub format: u32,
@@ -64,7 +63,6 @@ impl ManifestDocument {
 /// `GET /v1/backup/partitions/{partition}`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PartitionContentDocument {
     /// Whether the partition has no data.
     pub empty: bool,
@@ -73,7 +71,6 @@ pub struct PartitionContentDocument {
 /// `PUT /v1/backup/partitions/{partition}` and `POST /v1/backup/checks/{partition}`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UploadDocument {
     /// Whether the snapshot is committed on the replicas of the partition, or has passed the check.
     pub done: bool,

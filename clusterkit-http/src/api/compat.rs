@@ -13,7 +13,6 @@ use super::status::StatusDocument;
 /// `GET /health`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HealthDocument {
     /// Always true: a process that responds is alive.
     pub success: bool,
@@ -24,7 +23,6 @@ pub struct HealthDocument {
 /// `GET /ready`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ReadyDocument {
     /// Whether this node can serve its own replicas, regardless of other nodes.
     pub ready: bool,
@@ -42,7 +40,6 @@ pub struct ReadyDocument {
 /// `GET /health/detailed`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DetailedHealthDocument {
     /// Whether the node can serve its own replicas and is in contact with a quorum.
     pub healthy: bool,
@@ -79,7 +76,6 @@ pub struct DetailedHealthDocument {
 
 /// `GET /metrics` with `Accept: application/json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MetricsDocument {
     /// Number of nodes in the cluster.
     pub node_count: usize,
@@ -103,7 +99,6 @@ pub struct MetricsDocument {
 /// `GET /consensus/leader`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LeaderDocument {
     /// The id of the leader.
     pub leader_id: String,
@@ -120,7 +115,6 @@ pub struct LeaderDocument {
 /// `GET /consensus/stats`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ConsensusStatsDocument {
     /// `Leader`, `Follower`, `Candidate`, `Learner`, `Observer` or `Shutdown`.
     pub state: String,
@@ -143,7 +137,6 @@ pub struct ConsensusStatsDocument {
 /// One partition.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PartitionDocument {
     /// The name of the partition: `partition-%d`.
     pub id: String,
@@ -156,7 +149,6 @@ pub struct PartitionDocument {
 /// `GET /partitions`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PartitionsDocument {
     /// Number of partitions.
     pub count: usize,
@@ -167,7 +159,6 @@ pub struct PartitionsDocument {
 /// `GET /partitions/stats`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PartitionStatsDocument {
     /// Number of partitions.
     pub total_partitions: usize,
@@ -180,7 +171,6 @@ pub struct PartitionStatsDocument {
 /// `GET /partitions/key?key=`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct KeyDocument {
     /// The key. Bytes that are not UTF-8 are replaced.
     pub key: String,
@@ -197,7 +187,6 @@ pub struct KeyDocument {
 /// A node, in the format of the Go releases.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeDocument {
     /// The id of the node.
     pub id: String,
@@ -231,7 +220,6 @@ fn null_is_empty<'de, D: serde::Deserializer<'de>>(
 /// `GET /nodes?limit&offset`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodesDocument {
     /// The nodes on this page.
     pub nodes: Vec<NodeDocument>,
@@ -250,7 +238,6 @@ pub struct NodesDocument {
 /// `GET /cluster`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ClusterDocument {
     /// The cluster.
     pub cluster: ClusterBody,
@@ -261,7 +248,6 @@ pub struct ClusterDocument {
 /// The cluster in [`ClusterDocument`].
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ClusterBody {
     /// The name of the cluster, as in the Go releases. The real id is in `/v1/topology`.
     pub id: String,
@@ -278,7 +264,6 @@ pub struct ClusterBody {
 /// The partitions in [`ClusterDocument`], by name.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PartitionMapDocument {
     /// The partitions, by their name `partition-%d`.
     pub partitions: BTreeMap<String, PartitionDocument>,
@@ -287,7 +272,6 @@ pub struct PartitionMapDocument {
 /// The configuration in [`ClusterDocument`].
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ClusterConfigDocument {
     /// The name of the cluster.
     pub cluster_name: String,

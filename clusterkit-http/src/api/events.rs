@@ -19,7 +19,6 @@ use super::text::rfc3339;
 /// `GET /v1/events`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct EventsDocument {
     /// The events on this page, oldest first.
     pub events: Vec<EventDocument>,

@@ -274,7 +274,9 @@ impl StepDocument {
         }
     }
 
-    pub(crate) fn of_taken(state: &ClusterState, taken: &TakenStep) -> Self {
+    /// Creates the document of a step that was carried out.
+    #[must_use]
+    pub fn of_taken(state: &ClusterState, taken: &TakenStep) -> Self {
         Self {
             at: Some(rfc3339(taken.at)),
             ..Self::new(state, &taken.step, taken.by.as_deref())

@@ -4,6 +4,10 @@
 //! API, and [`Problem`] is the error document. The documents are plain data. Only
 //! [`TopologyDocument`] and [`TopologyDelta`] can be converted back, to a
 //! [`clusterkit_core::topology::Topology`].
+#![allow(
+    clippy::exhaustive_structs,
+    reason = "the endpoints of the node fill every field of these documents"
+)]
 
 pub mod backup;
 pub mod compat;

@@ -102,7 +102,6 @@ impl From<&ClusterState> for PausesDocument {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct PauseRequest {
     /// The reason for the pause, at most 256 bytes.
     pub reason: String,
@@ -205,7 +204,6 @@ impl RecoveryDocument {
 /// `POST /v1/prestop`: whether the responding node may stop now.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PrestopDocument {
     /// Whether the node may stop. Otherwise, repeat the request.
     pub may_stop: bool,

@@ -365,15 +365,19 @@ pub struct ConfigChangeDocument {
 
 /// `POST /v1/config`: the settings to change. Missing fields are not changed.
 // `ConfigChangeDocument` is `Copy`, so it cannot have the zones.
-#[cfg(feature = "server")]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-#[derive(Default, PartialEq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct SettingsChangeDocument {
+#[non_exhaustive]
+#[allow(
+    missing_docs,
+    reason = "the fields are flattened, so their types describe them"
+)]
+pub struct SettingsChangeDocument {
     #[serde(flatten)]
-    pub(crate) change: ConfigChange,
+    pub change: ConfigChange,
     #[serde(flatten)]
-    pub(crate) policy: WritePolicy,
+    pub policy: WritePolicy,
 }
 
 /// `GET /v1/config`: the settings that all nodes share.

@@ -235,6 +235,19 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Returns the problem for a request that the server refuses with `status`.
+    #[must_use]
+    pub fn of_status(status: u16, message: &str) -> Self {
+        let code = match status {
+            400 => ProblemCode::BadRequest,
+            408 => ProblemCode::RequestTimeout,
+            413 => ProblemCode::BodyTooLarge,
+            429 => ProblemCode::TooMany,
+            _ => ProblemCode::Internal,
+        };
+        Self::new(code, message)
+    }
+
     /// Creates a problem without leader and epoch. The endpoints add them to their responses.
     #[must_use]
     pub fn new(code: ProblemCode, message: impl fmt::Display) -> Self {

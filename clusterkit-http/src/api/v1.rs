@@ -15,12 +15,10 @@ pub use super::operations::{
     OperationsDocument, PauseDocument, PauseRequest, PausesDocument, PrestopDocument,
     RecoveryDocument, RecoveryRequest, SettledDocument, StopRiskDocument, UnhealthyDocument,
 };
-#[cfg(feature = "server")]
-pub(crate) use super::placement::SettingsChangeDocument;
 pub use super::placement::{
     ConfigChangeDocument, ConfigDocument, ExplainDocument, ExplanationDocument, LimitDocument,
     MoveDocument, NodeChangeDocument, PlacedDocument, PlanDocument, PlansDocument, ReasonDocument,
-    RebalanceDocument,
+    RebalanceDocument, SettingsChangeDocument,
 };
 pub use super::security::{
     CreatedToken, GrantName, RotationDocument, RotationRequest, TokenDocument, TokenRequest,
@@ -54,7 +52,6 @@ impl NodeListDocument {
 /// `GET /v1/nodes/{id}`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeDetailDocument {
     /// The node.
     pub node: MemberDocument,
@@ -192,7 +189,6 @@ impl From<&Applied> for ChangedDocument {
 /// `GET /v1/data?prefix=`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DataListDocument {
     /// The keys, in ascending order.
     pub entries: Vec<DataKeyDocument>,
@@ -203,7 +199,6 @@ pub struct DataListDocument {
 /// One key of a [`DataListDocument`].
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DataKeyDocument {
     /// The key.
     pub key: String,

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// `POST /v1/verify/{partition}`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct VerifyDocument {
     /// The result, or `None` while the replicas are being read.
     pub comparison: Option<Comparison>,

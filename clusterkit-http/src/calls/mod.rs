@@ -20,8 +20,6 @@ pub use message::{
     NAME_MAX_BYTES, REPLY_MAX_BYTES, SequenceNumber, put_call,
 };
 #[cfg(feature = "server")]
-pub(crate) use service::OfCaller;
-#[cfg(feature = "server")]
 pub use service::{CallReplies, CallRequest, CallService, JsonCall};
 #[cfg(feature = "server")]
 pub use tunnel::{open_tunnel, run_tunnelled};

@@ -27,9 +27,19 @@ pub trait CallService: Send + Sync + 'static {
 }
 
 /// Wraps the service for one caller, and passes the name of that caller's token with each call.
-pub(crate) struct OfCaller {
-    pub(crate) service: Arc<dyn CallService>,
-    pub(crate) caller: Arc<str>,
+struct OfCaller {
+    service: Arc<dyn CallService>,
+    caller: Arc<str>,
+}
+
+impl dyn CallService {
+    /// Returns this service for the client whose token has the escaped name `caller`.
+    pub fn of_caller(self: Arc<Self>, caller: Arc<str>) -> Arc<Self> {
+        Arc::new(OfCaller {
+            service: self,
+            caller,
+        })
+    }
 }
 
 impl CallService for OfCaller {
@@ -50,7 +60,7 @@ impl CallService for OfCaller {
 
 /// A request to the JSON route of a call.
 #[derive(Debug)]
-#[non_exhaustive]
+#[allow(clippy::exhaustive_structs, reason = "the endpoint fills every field")]
 pub struct JsonCall {
     /// The name in the path.
     pub name: String,

@@ -10,21 +10,21 @@ use prost::Message;
 use crate::api::{Problem, ProblemCode};
 
 /// The content type of requests and responses.
-pub(crate) const CONTENT_TYPE: &str = "application/grpc";
+pub const CONTENT_TYPE: &str = "application/grpc";
 
 /// An upper bound for what the framing and a `PeerMessage` add to a body.
-pub(crate) const OVERHEAD_BYTES: usize = 16;
+pub const OVERHEAD_BYTES: usize = 16;
 
 const PREFIX_BYTES: usize = 5;
 
 /// Returns whether `content_type` denotes gRPC with protobuf.
-pub(crate) fn is_supported(content_type: Option<&str>) -> bool {
+pub fn is_supported(content_type: Option<&str>) -> bool {
     let suffix = content_type.and_then(|given| given.strip_prefix(CONTENT_TYPE));
     matches!(suffix, Some("" | "+proto"))
 }
 
 /// Encodes `message`, preceded by the compression flag and the length.
-pub(crate) fn encode(message: &impl Message) -> Bytes {
+pub fn encode(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
     framed.put_u8(0);
@@ -35,7 +35,7 @@ pub(crate) fn encode(message: &impl Message) -> Bytes {
 }
 
 /// Decodes a body that consists of one message. Its `bytes` fields share the memory of `body`.
-pub(crate) fn decode<M: Message + Default>(mut body: Bytes) -> Result<M, Problem> {
+pub fn decode<M: Message + Default>(mut body: Bytes) -> Result<M, Problem> {
     let malformed = |message: &str| Problem::new(ProblemCode::BadRequest, message);
     let (Ok(flag), Ok(length)) = (body.try_get_u8(), body.try_get_u32()) else {
         return Err(malformed("the body has no gRPC message"));

@@ -1,4 +1,4 @@
-//! The gRPC methods of a node, and their paths. `routes/grpc.rs` implements them.
+//! The gRPC methods of a node, and their paths. The crate `clusterkit` implements them.
 
 use clusterkit_base::transport::RpcKind;
 
@@ -6,7 +6,7 @@ use clusterkit_base::transport::RpcKind;
 pub(crate) const PEER_SERVICE: &str = "/clusterkit.v1.Peer/";
 
 /// The full name of the service `Cluster`.
-pub(crate) const CLUSTER_SERVICE: &str = "clusterkit.v1.Cluster";
+pub const CLUSTER_SERVICE: &str = "clusterkit.v1.Cluster";
 
 /// The services for clients.
 pub(crate) const CLIENT_SERVICES: [&str; 4] = [
@@ -18,7 +18,12 @@ pub(crate) const CLIENT_SERVICES: [&str; 4] = [
 
 /// A gRPC method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rpc {
+#[allow(
+    missing_docs,
+    clippy::exhaustive_enums,
+    reason = "the variants are the methods of the `.proto`"
+)]
+pub enum Rpc {
     GetTopology,
     Watch,
     Locate,
@@ -60,7 +65,7 @@ static CLIENT_METHODS: &[(&str, Rpc)] = &[
 impl Rpc {
     /// Returns the method for `path`, or `None` if the node does not serve that method's service.
     /// If `serves_clients` is false, the node serves only `Peer`.
-    pub(crate) fn resolve(path: &str, serves_clients: bool) -> Option<Self> {
+    pub fn resolve(path: &str, serves_clients: bool) -> Option<Self> {
         if let Some(name) = path.strip_prefix(PEER_SERVICE) {
             let mut kinds = RpcKind::ALL.iter().copied();
             let kind = kinds.find(|&kind| peer_method(kind).eq(name.chars()));
@@ -76,7 +81,7 @@ impl Rpc {
 
     /// Returns the `endpoint` label in metrics. A peer request has the same label on every
     /// transport.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         if let Self::Peer(kind) = self {
             return kind.as_str();
         }

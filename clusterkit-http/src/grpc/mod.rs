@@ -1,12 +1,13 @@
 //! The wire format of gRPC: paths, messages, framing and statuses.
-//! `proto/clusterkit/v1/clusterkit.proto` is the interface, and `routes/grpc.rs` implements its
-//! methods.
+//! `proto/clusterkit/v1/clusterkit.proto` is the interface, and the endpoints of the node
+//! implement its methods.
 
-pub(crate) mod codec;
+pub mod codec;
 mod convert;
-pub(crate) mod method;
+pub mod method;
 #[rustfmt::skip]
-pub(crate) mod proto;
-pub(crate) mod reflection;
-pub(crate) mod response;
+#[allow(missing_docs, clippy::exhaustive_enums, clippy::exhaustive_structs, reason = "generated")]
+pub mod proto;
+pub mod reflection;
+pub mod response;
 pub(crate) mod status;

@@ -24,7 +24,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves a call of `rpc`, which is one of the two versions of reflection. The call's requests and
 /// responses alternate, so the server must stream the body of `request`.
-pub(crate) async fn call(request: &Request, rpc: Rpc) -> Result<Response, Problem> {
+pub async fn call(request: &Request, rpc: Rpc) -> Result<Response, Problem> {
     // The library serves the call in a task, which ends with this stream.
     let requests = request.body_stream().take_until(sleep(CALL_TIMEOUT));
     let requests = requests.take_until(request.closing().0.cancelled_owned());

@@ -13,7 +13,7 @@ use crate::api::{Problem, ProblemCode};
 use crate::server::{Closing, Content, Response};
 
 /// Returns the response of a unary call that has succeeded.
-pub(crate) fn unary(message: Bytes) -> Response {
+pub fn unary(message: Bytes) -> Response {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     let frames = [Frame::data(message), Frame::trailers(trailers)];
@@ -22,7 +22,7 @@ pub(crate) fn unary(message: Bytes) -> Response {
 
 /// Returns the response of a streaming call. It ends with the first error, or with `UNAVAILABLE` on
 /// shutdown. The next message is polled only when flow control has let the previous one pass.
-pub(crate) fn streaming(
+pub fn streaming(
     messages: impl Stream<Item = Result<Bytes, Problem>> + Send + 'static,
     closing: Closing,
 ) -> Response {
@@ -36,7 +36,7 @@ pub(crate) fn streaming(
 }
 
 /// Returns the trailers-only response of a call that has failed.
-pub(crate) fn error(problem: &Problem) -> Response {
+pub fn error(problem: &Problem) -> Response {
     let mut response = Response::typed(200, CONTENT_TYPE, Bytes::new());
     response.headers.extend(trailers(problem));
     response

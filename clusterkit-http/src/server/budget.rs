@@ -11,7 +11,7 @@ use clusterkit_base::net::site;
 
 /// Smaller bodies are not charged, so heartbeats and probes still pass when the budget is
 /// exhausted.
-pub(crate) const EXEMPT_BODY_BYTES: usize = 16 << 10;
+pub const EXEMPT_BODY_BYTES: usize = 16 << 10;
 
 /// The memory for the bodies of all requests.
 #[derive(Debug)]

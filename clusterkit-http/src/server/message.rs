@@ -18,6 +18,7 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::Method;
+use crate::api::Problem;
 use crate::query::Query;
 
 /// A request. Its body has been read, unless the handler [streams](super::Handler::streams_body)
@@ -98,6 +99,42 @@ impl Request {
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
+    }
+
+    /// Returns the query as it was sent.
+    #[must_use]
+    pub fn raw_query(&self) -> Option<&str> {
+        self.target.query()
+    }
+
+    /// Returns the first header `name`, whatever its bytes are.
+    #[must_use]
+    pub fn header_bytes(&self, name: &str) -> Option<&[u8]> {
+        Some(self.headers.get(name)?.as_bytes())
+    }
+
+    /// Replaces all headers `name` by one with `value`. Without a valid value, only removes them.
+    pub fn replace_header(&mut self, name: &'static str, value: Option<String>) {
+        self.headers.remove(name);
+        if let Some(Ok(value)) = value.map(HeaderValue::try_from) {
+            self.headers.insert(name, value);
+        }
+    }
+
+    /// Makes `span` continue the trace of the sender.
+    pub fn continue_trace(&self, span: &tracing::Span) {
+        crate::trace::adopt(span, &self.headers);
+    }
+
+    /// Returns a copy that keeps neither the body nor the upgrade of this request alive.
+    #[must_use]
+    pub fn head(&self) -> Self {
+        Self {
+            body: Bytes::new(),
+            streamed: None,
+            upgrade: None,
+            ..self.clone()
+        }
     }
 
     /// Returns the body. It is empty if the handler streams it.
@@ -228,6 +265,37 @@ impl Response {
             Ok(body) => Self::typed(status, "application/json", Bytes::from(body)),
             Err(_) => Self::empty(500),
         }
+    }
+
+    /// Creates the response that reports `problem`.
+    #[must_use]
+    pub fn problem(problem: &Problem) -> Self {
+        let response = Self::json(problem.status(), problem);
+        match problem.status() {
+            429 | 503 => response.header("retry-after", "1"),
+            _ => response,
+        }
+    }
+
+    /// Aborts a response without a known length when `end` returns its reason.
+    #[must_use]
+    pub fn until(
+        mut self,
+        end: impl Future<Output = &'static str> + Send + Unpin + 'static,
+    ) -> Self {
+        self.content = match self.content {
+            Content::Stream(parts) => Content::Stream(parts.take_until(end).boxed()),
+            #[cfg(feature = "tower")]
+            Content::Body(body) if hyper::body::Body::size_hint(&body).exact().is_none() => {
+                Content::Body(crate::tower::ending::until(body, end))
+            }
+            #[cfg(feature = "tower")]
+            Content::Tunnel(tunnel) => {
+                Content::Tunnel(tunnel.until(Box::pin(async { _ = end.await })))
+            }
+            bounded => bounded,
+        };
+        self
     }
 
     /// Creates a response with JSON that is already serialized.

@@ -3,8 +3,8 @@
 //! It speaks HTTP/1.1, and with the feature `tower` also HTTP/2, which gRPC needs.
 //!
 //! Call [`Server::bind`], then [`Server::serve`]. The server itself does not depend on clusters.
-//! The handler in [`crate::routes`] has the endpoints of a node, and an application may serve its
-//! own handler.
+//! The crate `clusterkit` has the handler with the endpoints of a node, and an application may
+//! serve its own handler.
 
 mod accept;
 mod bind;
@@ -13,6 +13,7 @@ mod budget;
 mod handler;
 #[cfg(feature = "tower")]
 mod http2;
+mod loopback;
 mod message;
 mod service;
 mod slots;
@@ -21,6 +22,7 @@ mod stall;
 pub(crate) mod tunnel;
 mod usage;
 
+#[cfg(feature = "tower")]
 pub(crate) use message::Content;
 #[cfg(feature = "tower")]
 pub(crate) use service::{finish, mark_refusal};
@@ -35,8 +37,9 @@ use clusterkit_base::tasks::{Ended, Task};
 use tokio_util::sync::CancellationToken;
 
 pub use bind::BindError;
-pub(crate) use budget::EXEMPT_BODY_BYTES;
+pub use budget::EXEMPT_BODY_BYTES;
 pub use handler::{Handler, RequestClass, ServerLimits};
+pub use loopback::{LoopbackGuard, host};
 pub use message::{Closing, Request, Response};
 use service::Service;
 

@@ -16,7 +16,7 @@ use crate::headers::{CLUSTER, FROM, TO, WIRE};
 use crate::wire;
 
 /// The path prefix of all peer requests.
-pub(crate) const PEER_PATH: &str = "/peer/v1/";
+pub const PEER_PATH: &str = "/peer/v1/";
 
 /// Timeout for a request. Raft has shorter timeouts; this one ends requests that no task waits for.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

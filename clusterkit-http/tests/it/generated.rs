@@ -11,18 +11,6 @@ const HEADER: &str = "\
 
 ";
 
-/// Makes every item private to the crate: protobuf is the public interface, not these types.
-fn private(code: &str) -> String {
-    let line = |line: &str| {
-        if line.trim_start().starts_with("pub ") {
-            line.replacen("pub ", "pub(crate) ", 1) + "\n"
-        } else {
-            format!("{line}\n")
-        }
-    };
-    code.lines().map(line).collect()
-}
-
 #[test]
 fn the_generated_files_are_those_of_the_proto() {
     let home = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -39,7 +27,7 @@ fn the_generated_files_are_those_of_the_proto() {
     let code = std::fs::read_to_string(out.path().join("clusterkit.v1.rs")).unwrap();
 
     for (file, generated) in [
-        ("proto.rs", (HEADER.to_owned() + &private(&code)).into()),
+        ("proto.rs", (HEADER.to_owned() + &code).into()),
         ("descriptor_set.bin", compiler.encode_file_descriptor_set()),
     ] {
         let path = home.join("src/grpc").join(file);

@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::fake::{CLUSTER, Cluster};
+use crate::echo::{CLUSTER, Echo};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
@@ -209,7 +209,7 @@ async fn each_message_on_a_link_is_authorised_and_a_panic_fails_only_one() {
 /// Other builds send exactly these bytes, so the format must not change.
 #[tokio::test]
 async fn a_node_reads_the_documented_bytes_and_refuses_a_length_above_its_limit() {
-    let served = Cluster::default().serve().await;
+    let served = Echo::serve().await;
     let mut stream = TcpStream::connect(&served.address).await.unwrap();
     let head = format!(
         "POST /peer/v1/program HTTP/1.1\r\nconnection: upgrade\r\nupgrade: \

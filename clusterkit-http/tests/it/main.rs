@@ -6,27 +6,19 @@
     reason = "tests and their helpers fail by panicking"
 )]
 
-mod changes;
-mod compat;
 mod damaged;
 mod deltas;
+mod echo;
 mod exchange;
-mod fake;
 mod formats;
 mod generated;
-mod grpc;
-#[path = "../../../tests/grpc_client.rs"]
-mod grpc_client;
-mod grpc_watch;
 mod http2;
 mod links;
 mod multiplexed;
 mod net;
-mod operations;
 mod peers;
-mod placement;
-mod raft;
+#[path = "../../../tests/raw_http.rs"]
 mod raw;
 mod streamed;
-mod unauthenticated;
-mod watch;
+#[path = "../../../tests/topologies.rs"]
+mod topologies;

@@ -22,7 +22,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::fake::Cluster;
+use crate::echo::Echo;
 
 const LIMIT: Duration = Duration::from_secs(5);
 
@@ -132,7 +132,7 @@ async fn a_handshake_timeout_closes_the_connection() {
 
 #[tokio::test]
 async fn a_connection_serves_only_requests_that_expect_the_same_member() {
-    let served = Cluster::default().serve().await;
+    let served = Echo::serve().await;
     let recorder = Arc::new(TestNetwork::default());
     let network = Arc::clone(&recorder) as Arc<dyn Network>;
     let transport = HttpTransport::over(&network, &ClientLimits::default());

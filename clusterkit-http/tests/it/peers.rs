@@ -16,12 +16,11 @@ use clusterkit_base::net::{
 use clusterkit_base::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
-use clusterkit_http::routes::ClusterApi;
 use clusterkit_http::server::{Handler, Request, Response, RunningServer, Server, ServerLimits};
-use clusterkit_http::transport::{GrpcTransport, HttpTransport, attach_inbox};
+use clusterkit_http::transport::{GrpcTransport, HttpTransport, PeerEndpoint, attach_inbox};
 use tokio::sync::Notify;
 
-use crate::fake::{CLUSTER, Cluster};
+use crate::echo::{CLUSTER, Echo};
 
 fn transport() -> HttpTransport {
     HttpTransport::new(&ClientLimits::default())
@@ -29,7 +28,7 @@ fn transport() -> HttpTransport {
 
 #[tokio::test]
 async fn bytes_reach_the_peer_and_come_back() {
-    let served = Cluster::default().serve().await;
+    let served = Echo::serve().await;
     let transport = transport();
     transport.identify(CLUSTER, RaftId(2));
     let peer = PeerAddress::member(RaftId(1), &served.address);
@@ -43,7 +42,7 @@ async fn bytes_reach_the_peer_and_come_back() {
         .await
         .unwrap_err();
     assert_matches!(unavailable, TransportError::Remote { .. });
-    served.node.peers.refuse.store(true, Ordering::SeqCst);
+    served.peers.refuse.store(true, Ordering::SeqCst);
     let refused = transport.send(&peer, RpcKind::Vote, Bytes::new()).await;
     assert_eq!(
         refused.unwrap_err().to_string(),
@@ -56,13 +55,13 @@ async fn bytes_reach_the_peer_and_come_back() {
 
 #[tokio::test]
 async fn requests_with_a_wrong_cluster_receiver_or_version_are_refused() {
-    let served = Cluster::default().serve().await;
+    let served = Echo::serve().await;
     let stranger = transport();
     let seed = PeerAddress::seed(&served.address);
     let hello = Bytes::from_static(b"hello");
     let answer = stranger.send(&seed, RpcKind::Identify, hello.clone()).await;
     assert_eq!(answer.unwrap(), hello);
-    let handled = served.node.peers.handled.load(Ordering::SeqCst);
+    let handled = served.peers.handled.load(Ordering::SeqCst);
 
     let error = stranger.send(&seed, RpcKind::Vote, hello.clone()).await;
     assert_matches!(error, Err(TransportError::Remote { .. }));
@@ -99,12 +98,12 @@ async fn requests_with_a_wrong_cluster_receiver_or_version_are_refused() {
         let message = format!("x-clusterkit-wire is `{version}`, this node reads 1");
         assert_eq!(answer.problem().unwrap().message, message);
     }
-    assert_eq!(served.node.peers.handled.load(Ordering::SeqCst), handled);
+    assert_eq!(served.peers.handled.load(Ordering::SeqCst), handled);
 }
 
 #[tokio::test]
 async fn a_dead_peer_is_unreachable() {
-    let served = Cluster::default().serve().await;
+    let served = Echo::serve().await;
     let peer = PeerAddress::member(RaftId(1), &served.address);
     assert!(served.server.shutdown(Duration::from_secs(5)).await);
     let transport = transport();
@@ -128,7 +127,7 @@ enum Support {
 /// The port of a node whose support of gRPC can change, as in a rolling upgrade.
 #[derive(Clone, Debug)]
 struct Peer {
-    api: Arc<ClusterApi>,
+    endpoint: Arc<PeerEndpoint>,
     support: Arc<Mutex<Support>>,
     /// The paths of the requests for `Append`.
     appends: Arc<Mutex<Vec<String>>>,
@@ -141,7 +140,7 @@ impl Peer {
     /// the peer.
     async fn start(support: Support) -> (Self, RunningServer, GrpcTransport, PeerAddress) {
         let peer = Self {
-            api: Cluster::default().serve().await.api,
+            endpoint: Echo::serve().await.endpoint,
             support: Arc::new(Mutex::new(support)),
             appends: Arc::default(),
             hanging: Arc::default(),
@@ -172,7 +171,7 @@ impl Handler for Peer {
             // The response of an application's tonic router.
             return Err(Box::new(Response::empty(200).header("grpc-status", "12")));
         }
-        self.api.accept(head)
+        self.endpoint.accept(head)
     }
 
     async fn handle(&self, request: Request) -> Response {
@@ -180,7 +179,7 @@ impl Handler for Peer {
             self.hanging.notify_one();
             return std::future::pending().await;
         }
-        self.api.handle(request).await
+        self.endpoint.handle(request).await
     }
 }
 
@@ -283,10 +282,10 @@ async fn a_grpc_connection_is_kept_after_a_cancelled_request_unless_the_peer_is_
 
 #[tokio::test]
 async fn an_inbox_makes_the_checks_of_the_port() {
-    let served = Cluster::default().serve().await;
+    let served = Echo::serve().await;
     let server = Server::bind("127.0.0.1:0").await.unwrap();
     let (server, inbox) = attach_inbox(server).await.unwrap();
-    let server = server.serve(served.api, ServerLimits::default());
+    let server = server.serve(served.endpoint, ServerLimits::default());
     let respond = async |frame: Vec<u8>| {
         let response = inbox.handle(frame.into()).await;
         let status = u16::from_be_bytes([response[0], response[1]]);
@@ -309,7 +308,7 @@ async fn an_inbox_makes_the_checks_of_the_port() {
         let response = respond(frame).await;
         assert!(response.contains(expected), "{expected}: {response}");
     }
-    assert_eq!(served.node.peers.handled.load(Ordering::SeqCst), 0);
+    assert_eq!(served.peers.handled.load(Ordering::SeqCst), 0);
     assert_eq!(respond([&valid[..], b"body"].concat()).await, "200 body");
 
     assert!(server.shutdown(Duration::from_secs(30)).await);

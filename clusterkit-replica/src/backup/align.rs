@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use clusterkit::id::{PartitionId, RaftId};
 use clusterkit::internal::Pool;
+use clusterkit::internal::Snapshots as _;
 use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::backend::Snapshots as _;
 
 use super::{BackupHandler, Backups, Request, Response, try_again, unexpected};
 use crate::host::WAIT_TIMEOUT;

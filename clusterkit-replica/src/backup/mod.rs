@@ -30,11 +30,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit::id::{PartitionId, RaftId};
+use clusterkit::internal::Snapshots;
 use clusterkit::options::Answerer;
 use clusterkit_base::codec;
 use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::backend::Snapshots;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
-use clusterkit_http::backend::Snapshots;
 use clusterkit_http::calls::CallService;
 use clusterkit_http::server::Handler;
 
+use crate::config::snapshots::Snapshots;
 use crate::rt::runtime::Runtimes;
 
 /// Builds the handler for paths that are not the cluster's, once the node has its runtimes.

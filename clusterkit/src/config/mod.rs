@@ -9,3 +9,4 @@ pub(crate) mod memory;
 pub(crate) mod options;
 pub(crate) mod profile;
 pub(crate) mod program_store;
+pub(crate) mod snapshots;

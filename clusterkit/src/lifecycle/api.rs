@@ -14,10 +14,10 @@ use crate::error::{NodeError, StartError};
 use crate::lifecycle::{directory, start};
 use crate::node::handle::NodeHandle;
 use crate::node::inner::Inner;
+use crate::node::status::log_findings;
 use crate::node::{ClusterKit, Life, Running, Stopping};
 use crate::rt::runtime::Runtimes;
 use crate::security::{external_cert, renewal};
-use crate::service::status::log_findings;
 
 impl ClusterKit {
     /// Starts a node: bootstraps a cluster, joins one, or resumes as the member that its data

@@ -1,7 +1,7 @@
 //! [`Inner`]: the parts of a running node, wired together.
 //!
 //! `lifecycle/start.rs` creates it. Code that spans several parts holds the whole `Inner`: the
-//! driver, the HTTP backend, readiness and shutdown. Each part owns its state, holds only the other
+//! driver, the endpoints, readiness and shutdown. Each part owns its state, holds only the other
 //! parts that it uses, and never sees `Inner`.
 
 use std::fmt;
@@ -11,11 +11,11 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwapOption;
 use clusterkit_base::clock::Clock;
 use clusterkit_base::storage::{Identity, Storage};
-use clusterkit_core::control::View;
+use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
-use clusterkit_http::routes::LoopbackGuard;
 use clusterkit_http::server::Handler;
+use clusterkit_http::server::LoopbackGuard;
 use non_structural_derive::non_structural_derive;
 use tokio::sync::watch;
 
@@ -26,7 +26,7 @@ use crate::member::alarms::OwnAlarms;
 use crate::member::delays::Delays;
 use crate::member::handle::MemberHandle;
 use crate::member::health::OwnHealth;
-use crate::member::local::LocalNode;
+use crate::member::local::{LocalNode, Phase};
 use crate::member::parts::SharedParts;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
@@ -213,6 +213,15 @@ impl Inner {
             supervisor: Arc::default(),
             program: ArcSwapOption::from_pointee(program),
         }
+    }
+
+    /// Returns the control plane whose state the endpoints serve. Returns `None` before this node
+    /// has joined, and after it was removed, because it must not serve its last topology.
+    pub(crate) fn served_control(&self) -> Option<Arc<dyn ControlPlane>> {
+        if self.local.phase() >= Phase::Left {
+            return None;
+        }
+        Some(self.raft.try_control()?.plane())
     }
 
     /// Returns the applied Raft state of a node that has started.

@@ -14,6 +14,7 @@ mod messaging;
 mod readiness;
 mod report;
 pub(crate) mod requests;
+pub(crate) mod status;
 mod versions;
 mod work;
 

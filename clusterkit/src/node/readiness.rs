@@ -2,7 +2,7 @@
 //! settled.
 //!
 //! The two are independent: a partition without a primary does not make other nodes unready.
-//! `clusterkit-http` has an endpoint for each.
+//! There is an endpoint for each.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -13,6 +13,7 @@ use clusterkit_core::node::NodeStatus;
 use clusterkit_core::notice::Impact;
 use clusterkit_core::operation::unsettled;
 use clusterkit_core::platform::{outdated, unsynced};
+use clusterkit_http::api::backup::RestoreMarker;
 
 use crate::error::NodeError;
 use crate::member::local::Phase;
@@ -114,6 +115,32 @@ impl Inner {
                 None
             }
         })
+    }
+
+    /// Returns why `GET /ready` fails, or `None` if a load balancer may send requests here.
+    pub(crate) fn unready_to_serve(&self) -> Option<String> {
+        // This is not part of `is_ready`, because an application may wait for readiness before it
+        // continues the restore.
+        let restoring = || {
+            RestoreMarker::of(&self.view().state)
+                .map(|_| "a restore is unfinished: replicated partitions serve no requests")
+        };
+        // A load balancer must drop a leaving node before the node stops responding.
+        let stopping = || {
+            if self.alarms.is_asked_to_stop(self.clock.wall()) {
+                Some("this node is about to stop")
+            } else {
+                None
+            }
+        };
+        self.unready()
+            .or_else(|| restoring().or_else(stopping).map(String::from))
+    }
+
+    /// Returns what this node waits for, or `None` unless it is still starting.
+    pub(crate) fn waits_for(&self) -> Option<String> {
+        let is_starting = self.local.phase() < Phase::Left && !self.local.stopping.is_cancelled();
+        self.unready().filter(|_| is_starting)
     }
 
     /// Returns which replicas of this ready node have not caught up since its start. Later moves

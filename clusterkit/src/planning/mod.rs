@@ -1,7 +1,7 @@
 //! The parts that change where data is: plans, the balancer, the preparation of a stop, and the
 //! recovery from a lost quorum.
 //!
-//! Each type owns its state. `admin/` and `service/backend.rs` call them for operators.
+//! Each type owns its state. `admin/` and `endpoints/` call them for operators.
 
 pub(crate) mod balancer;
 pub(crate) mod planner;

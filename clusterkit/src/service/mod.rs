@@ -1,11 +1,9 @@
 //! What the node serves on its port, and what applications send through it.
 
-pub(crate) mod backend;
 mod backup;
 pub(crate) mod bind;
 pub(crate) mod client;
 mod peer_handler;
 pub(crate) mod server;
-pub(crate) mod status;
 #[cfg(feature = "tower")]
 pub(crate) mod tower;

@@ -1,5 +1,4 @@
-//! Serves the port of the node, which `bind.rs` binds. The endpoints are in
-//! `clusterkit_http::routes`.
+//! Serves the port of the node, which `bind.rs` binds. The endpoints are in `endpoints`.
 
 use std::sync::Arc;
 
@@ -7,37 +6,37 @@ use async_trait::async_trait;
 use clusterkit_base::tasks::Execution;
 use clusterkit_base::transport::RpcKind;
 use clusterkit_http::calls::CallService;
-use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{
     Handler, Request, RequestClass, Response, RunningServer, Server, ServerLimits,
 };
 use tokio::runtime::Handle;
 
 use crate::config::memory::Pool;
+use crate::endpoints::{ApiLimits, ClusterApi, Port};
 use crate::node::inner::Inner;
-use crate::service::backend::NodeBackend;
+use crate::service::peer_handler::Peers;
 
 /// Starts to serve the endpoints of the node.
 pub(crate) fn serve(server: Server, inner: &Arc<Inner>) -> RunningServer {
-    let backend = Arc::new(NodeBackend::new(Arc::clone(inner)));
     if inner.security.credentials.is_none() && server.local_addr().ip().is_loopback() {
         inner
             .loopback_guard
             .get_or_init(|| inner.settings.loopback_guard());
     }
-    let api = ClusterApi::new(backend, ApiLimits::default())
-        .guarded_by(inner.loopback_guard.get().cloned())
-        .allow_origins(inner.settings.reception.origins.clone());
-    #[cfg(feature = "grpc")]
-    let api = api.grpc(inner.settings.reception.grpc);
     let handler = NodeHandler {
-        api,
+        api: endpoints(inner, Port::Cluster),
         inner: Arc::clone(inner),
     };
     let mut limits = ServerLimits::default();
     limits.reserved_connections = limits.connections / 4;
     limits.body_budget = inner.settings.memory.share(Pool::Bodies);
     server.serve(Arc::new(handler), limits)
+}
+
+/// Returns the endpoints of the node, for `port`.
+pub(super) fn endpoints(inner: &Arc<Inner>, port: Port) -> ClusterApi {
+    let peers = Arc::new(Peers(Arc::clone(inner)));
+    ClusterApi::new(inner, port, peers, ApiLimits::default())
 }
 
 struct NodeHandler {

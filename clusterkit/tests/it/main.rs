@@ -27,6 +27,7 @@ mod faulty_storage;
 #[path = "../../../tests/few_files.rs"]
 mod few_files;
 mod fitness;
+mod followers;
 mod forwarding;
 mod grpc;
 #[path = "../../../tests/grpc_client.rs"]

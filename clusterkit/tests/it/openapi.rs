@@ -1,30 +1,12 @@
-//! `docs/openapi.json` describes the endpoints under `/v1`, and real responses match it. `BLESS=1`
-//! regenerates the file.
+//! Real responses match `docs/openapi.json`, which `src/endpoints/openapi.rs` writes.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
-use clusterkit_http::routes::openapi;
 use serde_json::{Value, json};
 
 use crate::support::steady_cluster;
-
-#[test]
-fn the_openapi_document_is_that_of_the_types() {
-    let written = serde_json::to_string_pretty(&openapi()).unwrap() + "\n";
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/openapi.json");
-    if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&path, &written).unwrap();
-    }
-    let kept = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(
-        kept == written,
-        "the endpoints or their documents have changed: run this test with BLESS=1, and look at \
-         the difference"
-    );
-}
 
 /// Requests with a JSON response: the method, the path in the document, the path and parameters of
 /// the request, and the body.
@@ -210,7 +192,8 @@ const NOT_TRIED: [(&str, &str); 17] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_have_the_form_of_the_openapi_document() {
     let cluster = steady_cluster(3, |options| options).await;
-    let document = openapi();
+    let document = include_str!("../../../docs/openapi.json");
+    let document: Value = serde_json::from_str(document).unwrap();
     let http = HttpClient::default();
     let address = cluster.node(1).address();
     let mut tried = BTreeSet::from(NOT_TRIED.map(|(method, path)| (method.to_owned(), path)));

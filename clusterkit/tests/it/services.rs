@@ -1,7 +1,8 @@
 //! Tests of announced services, as other nodes and clients of the Go releases see them.
 
 use clusterkit::{ClusterKit, Options};
-use clusterkit_http::client::{HttpClient, HttpRequest};
+use clusterkit_http::api::ProblemCode;
+use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 
 use crate::support::{LIMIT, Nodes, free_port, wait_until};
 
@@ -53,34 +54,62 @@ async fn a_service_announced_as_a_port_has_the_host_of_its_node() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_joins_with_a_document_of_earlier_releases_has_a_host() {
-    let cluster = Nodes::form(1, 8).await;
+/// Starts the node `id`, which finds no cluster by itself, and announces it to `leader` in a
+/// document of earlier releases. Passes the response to `check` while that node still runs.
+async fn announce(leader: &ClusterKit, id: &str, check: impl AsyncFnOnce(HttpResponse)) {
     let dir = tempfile::tempdir().unwrap();
     let port = free_port();
-    // The node finds no cluster by itself. While it waits, it responds to `Identify` requests.
-    let lost = Options::new("node-2", format!("127.0.0.1:{port}"))
+    // While the node waits, it responds to `Identify` requests.
+    let lost = Options::new(id, format!("127.0.0.1:{port}"))
         .data_dir(dir.path())
         .join("127.0.0.1:1")
         .join_timeout(LIMIT);
-    let starting = ClusterKit::start(lost);
     let http = HttpClient::default();
     let joining = async {
         let body = format!(
-            r#"{{"node":{{"id":"node-2","name":"x","ip":":{port}","port":0,"status":"active","services":{{"kv":":9081"}}}}}}"#
+            r#"{{"node":{{"id":"{id}","name":"x","ip":":{port}","port":0,"status":"active","services":{{"kv":":9081"}}}}}}"#
         );
         loop {
             let request = HttpRequest::post("/join").body(body.clone()).timeout(LIMIT);
-            let answer = http.send(cluster.nodes[0].address(), request).await;
-            if answer.unwrap().status() == 200 {
-                return told(&cluster.nodes[0], "node-2").await;
+            let answer = http.send(leader.address(), request).await.unwrap();
+            let code = answer.problem().map(|problem| problem.code);
+            if !matches!(
+                code,
+                Some(ProblemCode::AddressUnverified | ProblemCode::NotReady)
+            ) {
+                return check(answer).await;
             }
         }
     };
-    let told = tokio::select! {
-        started = starting => panic!("it has no seed that answers: {started:?}"),
-        told = joining => told,
-    };
-    assert_eq!(told, ["127.0.0.1:9081"]);
+    tokio::select! {
+        started = ClusterKit::start(lost) => panic!("it has no seed that answers: {started:?}"),
+        () = joining => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_joins_with_a_document_of_earlier_releases_has_a_host() {
+    let cluster = Nodes::form(1, 8).await;
+    let leader = &cluster.nodes[0];
+    announce(leader, "node-2", async |answer| {
+        let id = leader.cluster().id;
+        let expected = format!(
+            r#"{{"success":true,"message":"Node joined successfully","data":{{"cluster_id":"{id}","node_count":2,"node_id":"node-2"}}}}"#
+        );
+        assert_eq!(answer.body(), &expected);
+        assert_eq!(told(leader, "node-2").await, ["127.0.0.1:9081"]);
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_document_with_the_id_of_a_live_member_is_refused() {
+    let cluster = Nodes::form(1, 8).await;
+    announce(&cluster.nodes[0], "node-1", async |answer| {
+        let problem = answer.problem().unwrap();
+        assert_eq!(problem.code, ProblemCode::NodeIdTaken, "{problem}");
+    })
+    .await;
     cluster.stop().await;
 }

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 use tracing_subscriber::EnvFilter;
 
-pub(crate) use wait::wait_until;
+pub(crate) use wait::{soon, wait_until};
 
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);

@@ -33,8 +33,14 @@ const PROGRAMS: [(&str, &str, &str); 3] = [
     ("kv", "clusterkit-examples", "bin/kv"),
 ];
 
-/// The files of `clusterkit-http` that list its endpoints. Other crates use axum's `route`.
-const ENDPOINT_TABLES: [&str; 2] = ["routes/endpoint.rs", "routes/openapi.rs"];
+/// The files that list the endpoints of a node, in this build and in the previous release. Other
+/// crates use axum's `route`.
+const ENDPOINT_TABLES: [&str; 4] = [
+    "endpoints/endpoint.rs",
+    "endpoints/openapi.rs",
+    "routes/endpoint.rs",
+    "routes/openapi.rs",
+];
 
 /// The suffixes that the exposition format adds to the name that a metric has in the source.
 const METRIC_SUFFIXES: [&str; 4] = ["_total", "_seconds", "_bytes", "_info"];

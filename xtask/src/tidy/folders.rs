@@ -23,7 +23,7 @@ const LAYERS: [(&str, &str); 4] = [
     (
         "clusterkit/src/",
         "error telemetry rt hooks config member security ownership discovery peers planning node \
-         admin driver service lifecycle testing lib",
+         admin driver endpoints service lifecycle testing lib",
     ),
     (
         "clusterkit-replica/src/",

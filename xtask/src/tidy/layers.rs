@@ -16,7 +16,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("clusterkit-core", ""),
     ("clusterkit-base", "core"),
     ("clusterkit-raft", "core base"),
-    ("clusterkit-http", "core base raft"),
+    ("clusterkit-http", "core base"),
     ("clusterkit-tls", "core base http"),
     ("clusterkit-client", "core base http tls"),
     ("clusterkit-etcd", "core base http tls client"),
@@ -62,8 +62,12 @@ const WALLS: &[(&str, &[&str])] = &[
         "anyhow",
         &["clusterkit-agent", "clusterkit-examples", "xtask"],
     ),
-    ("prometheus-client", &["clusterkit-http"]),
-    ("prost", &["clusterkit-http", "clusterkit-etcd"]), // and tests that call a node over gRPC
+    ("prometheus-client", &["clusterkit-http", "clusterkit"]),
+    // Tests that call a node over gRPC use it too.
+    (
+        "prost",
+        &["clusterkit-http", "clusterkit-etcd", "clusterkit"],
+    ),
     ("rusqlite", &["clusterkit-sqlite"]),
     ("rustls", &["clusterkit-tls"]),
     ("ring", &["clusterkit-tls"]),

@@ -31,7 +31,7 @@ impl Options {
     }
 
     /// Gives backups access to the replicated partitions. `clusterkit-replica` calls it.
-    pub fn snapshots(mut self, snapshots: impl clusterkit_http::backend::Snapshots) -> Self {
+    pub fn snapshots(mut self, snapshots: impl crate::config::snapshots::Snapshots) -> Self {
         self.answerers.snapshots = Some(Arc::new(snapshots));
         self
     }

@@ -18,7 +18,7 @@ use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::load::Balancing;
 use clusterkit_core::placement::PlacementStrategy;
-use clusterkit_http::routes::LoopbackGuard;
+use clusterkit_http::server::LoopbackGuard;
 use clusterkit_http::transport::PeerTransport;
 use clusterkit_tls::Token;
 use non_structural_derive::non_structural_derive;

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_base::transport::{PeerAddress, RpcKind, Transport as _};
 use clusterkit_core::collections::CollectTree as _;
@@ -21,7 +20,6 @@ use clusterkit_core::text::describe;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::api::load::{LoadDocument, LoadPlanDocument};
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::backend::Balancer;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -196,11 +194,13 @@ impl LoadBalancer {
             document.keys[place].name = name;
         }
     }
-}
 
-#[async_trait]
-impl Balancer for LoadBalancer {
-    async fn load(&self, limit: usize, has_names: bool) -> Result<LoadDocument, Problem> {
+    /// Returns the load of the whole cluster, with at most `limit` partitions.
+    pub(crate) async fn load(
+        &self,
+        limit: usize,
+        has_names: bool,
+    ) -> Result<LoadDocument, Problem> {
         let mut document = self.ask_leader(LoadRequest::Document(limit)).await?;
         if has_names {
             self.add_key_names(&mut document).await;
@@ -208,15 +208,16 @@ impl Balancer for LoadBalancer {
         Ok(document)
     }
 
-    async fn preview(&self, steps: Option<Vec<LoadStep>>) -> Result<LoadPlanDocument, Problem> {
+    /// Returns the effect of `steps`, or of the next round.
+    pub(crate) async fn preview(
+        &self,
+        steps: Option<Vec<LoadStep>>,
+    ) -> Result<LoadPlanDocument, Problem> {
         self.ask_leader(LoadRequest::Preview(steps)).await
     }
 
-    async fn set(&self, balancing: Balancing, operator: Option<&str>) -> Result<Applied, Problem> {
-        Ok(self.set_balancing(balancing, operator).await?)
-    }
-
-    async fn take(
+    /// Carries out `steps`, unless the topology has changed since `state`.
+    pub(crate) async fn take(
         &self,
         state: &ClusterState,
         steps: Vec<LoadStep>,

@@ -9,11 +9,11 @@ use clusterkit_core::security::{
     AuthError, Authority, Grant, InvalidToken, Issuer, KeyProof, Principal, Proof, Trust,
 };
 use clusterkit_core::time::UnixMillis;
-use clusterkit_http::backend::Access;
 use clusterkit_http::server::Request;
 use clusterkit_tls::{Authenticator, Token, TrustAnchors};
 
 use super::Credentials;
+use crate::security::access::Access;
 
 impl Credentials {
     /// Returns the principal that holds the key in `proof`.

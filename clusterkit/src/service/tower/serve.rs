@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_base::tasks::{Ended, Task};
-use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{Handler, Request as ServerRequest, Response as ServerResponse};
 use clusterkit_http::tower::{
     Body, BodyError, Endpoints, StreamedBody, StreamingHandler, TowerHandler,
@@ -23,9 +22,10 @@ use super::BODY_MAX_BYTES;
 use super::key::Streams;
 use super::origin::OnClusterPort;
 use crate::config::options::Options;
+use crate::endpoints::Port;
 use crate::node::ClusterKit;
 use crate::rt::runtime::Runtimes;
-use crate::service::backend::NodeBackend;
+use crate::service::server::endpoints;
 
 /// # The application's routes
 impl Options {
@@ -146,9 +146,7 @@ impl ClusterKit {
     /// network in the clear.
     #[must_use]
     pub fn endpoints(&self) -> Endpoints {
-        let backend = NodeBackend::new(Arc::clone(&self.inner)).without_app();
-        let api = ClusterApi::new(Arc::new(backend), ApiLimits::default());
-        let api = api.allow_origins(self.inner.settings.reception.origins.clone());
+        let api = endpoints(&self.inner, Port::Application);
         Endpoints::new(api, self.inner.local.stop.clone())
     }
 }

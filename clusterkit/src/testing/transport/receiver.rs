@@ -1,4 +1,4 @@
-//! [`Receiver`]: the real server and peer endpoint of a node, in front of a handler that does what
+//! [`Receiver`]: the real server of a node, with its checks of peers, in front of a handler that does what
 //! each request orders.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,21 +8,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_base::transport::{PeerError, PeerHandler, RpcKind};
-use clusterkit_core::adjust::{Adjustment, MayStop};
-use clusterkit_core::command::{Applied, Expected};
-use clusterkit_core::control::{ControlPlane, View};
-use clusterkit_core::explain::PreviewId;
-use clusterkit_core::id::{ClusterId, NodeId, PartitionId, RaftId};
-use clusterkit_core::operation::Operation;
+use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::security::Proof;
 use clusterkit_core::text::describe;
-use clusterkit_http::api::Problem;
-use clusterkit_http::api::compat::{JoinDocument, JoinReplyDocument};
-use clusterkit_http::api::v1::{ExplainDocument, PlansDocument, RebalanceDocument, StatusDocument};
-use clusterkit_http::backend::{Backend, NodeInfo, PeerIdentity};
-use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
-use clusterkit_http::transport::PeerTransport;
+use clusterkit_http::transport::{PeerEndpoint, PeerTransport};
 use tokio::sync::watch;
 
 use crate::service::bind::add_inbox;
@@ -111,8 +101,8 @@ impl Receiver {
             received: watch::Sender::default(),
             released: watch::Sender::default(),
         };
-        let api = ClusterApi::new(Arc::new(script.clone()), ApiLimits::default());
-        let server = server.serve(Arc::new(api), ServerLimits::default());
+        let endpoint = PeerEndpoint::new(CLUSTER, member, Arc::new(script.clone()));
+        let server = server.serve(Arc::new(endpoint), ServerLimits::default());
         Ok(Self { server, script })
     }
 
@@ -193,48 +183,4 @@ impl PeerHandler for Script {
             Ok(echo(self.member, kind, &body))
         }
     }
-}
-
-fn only_peers() -> ! {
-    unreachable!("invariant: the suite sends only peer requests")
-}
-
-/// The peer endpoint needs only the first three methods.
-#[async_trait]
-#[rustfmt::skip]
-impl Backend for Script {
-    fn control(&self) -> Option<Arc<dyn ControlPlane>> { None }
-    fn peer(&self) -> Arc<dyn PeerHandler> { Arc::new(self.clone()) }
-    fn identity(&self) -> PeerIdentity { PeerIdentity { cluster: Some(CLUSTER),
-        raft_id: Some(self.member) } }
-
-    fn info(&self) -> NodeInfo { only_peers() }
-    fn unready_because(&self) -> Option<String> { only_peers() }
-    fn unhealthy_because(&self) -> Option<String> { only_peers() }
-    fn unsettled_because(&self) -> Option<String> { only_peers() }
-    fn has_quorum(&self) -> bool { only_peers() }
-    fn status(&self, _: &View) -> StatusDocument { only_peers() }
-    fn operations(&self) -> (Vec<Operation>, Option<bool>) { only_peers() }
-    async fn join(&self, _: JoinDocument) -> Result<JoinReplyDocument, Problem> { only_peers() }
-    async fn drain(&self, _: &NodeId, _: bool, _: bool, _: Option<&str>) -> Result<Applied,
-        Problem> { only_peers() }
-    async fn remove(&self, _: &NodeId, _: bool, _: Option<&str>) -> Result<Applied,
-        Problem> { only_peers() }
-    async fn rebalance(&self, _: bool, _: Option<&str>) -> Result<RebalanceDocument,
-        Problem> { only_peers() }
-    async fn apply_rebalance(&self, _: PreviewId, _: Option<&str>) -> Result<RebalanceDocument,
-        Problem> { only_peers() }
-    async fn preview(&self, _: &Adjustment) -> Result<RebalanceDocument, Problem> { only_peers() }
-    async fn adjust(&self, _: &Adjustment, _: Option<&str>) -> Result<Applied,
-        Problem> { only_peers() }
-    async fn write_data(&self, _: String, _: Option<Arc<[u8]>>, _: Expected,
-        _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
-    async fn recover(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>,
-        Problem> { only_peers() }
-    async fn may_stop(&self, _: &[NodeId]) -> Result<MayStop, Problem> { only_peers() }
-    async fn explain(&self, _: Option<PartitionId>, _: Option<&NodeId>) -> Result<ExplainDocument,
-        Problem> { only_peers() }
-    async fn plans(&self) -> Result<PlansDocument, Problem> { only_peers() }
-    async fn cancel(&self, _: &Operation, _: Option<&str>) -> Result<Applied,
-        Problem> { only_peers() }
 }
