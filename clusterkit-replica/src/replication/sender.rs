@@ -79,12 +79,13 @@ impl Replication {
         outbox: &Outbox,
         room: BatchSize,
     ) -> (Vec<Append>, BatchSize) {
-        let mut batch = Vec::new();
+        let due = outbox.due.take(room.partitions);
+        let mut batch = Vec::with_capacity(due.len());
         let mut bytes = 0;
-        for partition in outbox.due.take(room.partitions) {
+        for (index, &partition) in due.iter().enumerate() {
             if bytes >= room.bytes {
-                outbox.due.add([partition]);
-                continue;
+                outbox.due.put_back(&due[index..]);
+                break;
             }
             let next = self.partitions.peek(partition, |local| {
                 local
