@@ -19,6 +19,13 @@ use crate::usage::cpu_seconds;
 
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The name and the route of each lookup that loads the current topology.
+const LOOKUPS: [(&str, &str); 3] = [
+    ("ClusterKit::locate", "node-locate"),
+    ("ClusterKit::is_primary", "is-primary"),
+    ("Client::locate", "client-locate"),
+];
+
 /// The name, the partitions and the nodes of each placement.
 const PLACEMENTS: [(&str, u32, u32); 3] = [
     ("1,024 partitions on 100 nodes", 1_024, 100),
@@ -86,8 +93,13 @@ pub(crate) async fn placement(programs: &Programs) -> Vec<Row> {
     let [locate, hash] = times("topology-locate").await;
     let row = Row::new("`Topology::locate`, ns", locate).against("hashing the key", hash);
     let mut rows = vec![row.at_most(1.5)];
-    let [locate, hash] = times("node-locate").await;
-    rows.push(Row::new("`ClusterKit::locate`, ns", locate).against("hashing the key", hash));
+    for (name, route) in LOOKUPS {
+        for (threads, words) in [(1, ""), (2, " on two threads")] {
+            let [lookup, hash] = times(&format!("{route}/{threads}")).await;
+            let row = Row::new(format!("`{name}`{words}, ns"), lookup);
+            rows.push(row.against("hashing the key", hash));
+        }
+    }
     for (name, partitions, count) in PLACEMENTS {
         let [plan, rendezvous] = times(&format!("placement/{partitions}/{count}")).await;
         let row = Row::new(format!("planning a join, {name}, ms"), plan);

@@ -5,9 +5,10 @@
 //! cannot make these calls itself, because it is not optimised.
 
 use std::hint::black_box;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -50,7 +51,9 @@ async fn main() -> anyhow::Result<()> {
     let routes = Router::new()
         .route("/measure/writes/{writers}/{millis}", post(writes))
         .route("/measure/topology-locate", post(topology_locate))
-        .route("/measure/node-locate", post(node_locate))
+        .route("/measure/node-locate/{threads}", post(node_locate))
+        .route("/measure/is-primary/{threads}", post(is_primary))
+        .route("/measure/client-locate/{threads}", post(client_locate))
         .route("/measure/placement/{partitions}/{nodes}", post(placement))
         .with_state(replica.clone());
     replica.cluster().serve(routes);
@@ -64,18 +67,45 @@ async fn writes(replica: State<KvReplica>, Path((writers, millis)): Path<(u16, u
 
 async fn topology_locate(replica: State<KvReplica>) -> Response {
     let topology = replica.cluster().topology();
-    respond(time_lookups(replica.cluster(), |key| {
+    respond(time_lookups(replica.cluster(), 1, |key| {
         let found = topology.locate(key)?;
         black_box((found.partition, found.primary.raft_id, found.epoch));
         Ok(())
     }))
 }
 
-async fn node_locate(replica: State<KvReplica>) -> Response {
+async fn node_locate(replica: State<KvReplica>, Path(threads): Path<u8>) -> Response {
     let node = replica.cluster();
-    respond(time_lookups(node, |key| {
-        black_box(node.locate(key)?);
+    respond(time_lookups(node, threads, |key| {
+        black_box(&node.locate(key)?);
         Ok(())
+    }))
+}
+
+/// Asks about a partition that this node owns, because only that needs a proof of the lease.
+async fn is_primary(replica: State<KvReplica>, Path(threads): Path<u8>) -> Response {
+    let node = replica.cluster();
+    let own = node
+        .topology()
+        .partitions()
+        .find(|&partition| node.is_primary(partition));
+    let own = own.context("this node owns no partition");
+    respond(own.and_then(|own| {
+        time_lookups(node, threads, |_| {
+            black_box(node.is_primary(black_box(own)));
+            Ok(())
+        })
+    }))
+}
+
+async fn client_locate(replica: State<KvReplica>, Path(threads): Path<u8>) -> Response {
+    let node = replica.cluster();
+    let client = node.client().connect().await.context("no client");
+    respond(client.and_then(|client| {
+        time_lookups(node, threads, |key| {
+            black_box(&client.locate(key)?);
+            Ok(())
+        })
     }))
 }
 
@@ -124,9 +154,11 @@ async fn count_writes(
 }
 
 /// Returns the nanoseconds that `locate` takes, and the nanoseconds for hashing the key alone.
+/// Meanwhile, the further `threads` make the same lookups.
 fn time_lookups(
     node: &ClusterKit,
-    locate: impl Fn(&[u8]) -> anyhow::Result<()>,
+    threads: u8,
+    locate: impl Fn(&[u8]) -> anyhow::Result<()> + Sync,
 ) -> anyhow::Result<Value> {
     let keys = Vec::from_iter((0..LOCATED_KEYS).map(|number| format!("user:{number:012}")));
     let keys = || keys.iter().map(|key| black_box(key.as_bytes()));
@@ -135,12 +167,16 @@ fn time_lookups(
         black_box(partitioner.hash(key));
         Ok(())
     };
-    let seconds = shortest(
-        LOOKUP_TURNS,
-        [&|| keys().try_for_each(&locate), &|| {
-            keys().try_for_each(hash)
-        }],
-    )?;
+    let locate_all = || keys().try_for_each(&locate);
+    let is_done = AtomicBool::new(false);
+    let seconds = std::thread::scope(|scope| {
+        for _ in 1..threads {
+            scope.spawn(|| while !is_done.load(Ordering::Relaxed) && locate_all().is_ok() {});
+        }
+        let seconds = typical(LOOKUP_TURNS, [&locate_all, &|| keys().try_for_each(hash)]);
+        is_done.store(true, Ordering::Relaxed);
+        seconds
+    })?;
     Ok(json!(
         seconds.map(|time| time * 1e9 / f64::from(LOCATED_KEYS))
     ))
@@ -165,22 +201,26 @@ fn time_join(partitions: u32, nodes: u32) -> anyhow::Result<Value> {
         black_box(Rendezvous::new().place(black_box(&input))?);
         Ok(())
     };
-    let seconds = shortest(PLACEMENT_TURNS, [&plan, &rendezvous])?;
+    let seconds = typical(PLACEMENT_TURNS, [&plan, &rendezvous])?;
     Ok(json!(seconds.map(|time| time * 1e3)))
 }
 
-/// Runs both jobs in turn, and returns the shortest time of each in seconds.
-fn shortest(turns: u32, jobs: [&dyn Fn() -> anyhow::Result<()>; 2]) -> anyhow::Result<[f64; 2]> {
+/// Runs both jobs in turn, and returns the median time of each in seconds. The shortest time would
+/// be from a moment in which no other thread ran.
+fn typical(turns: u32, jobs: [&dyn Fn() -> anyhow::Result<()>; 2]) -> anyhow::Result<[f64; 2]> {
     block_in_place(|| {
-        let mut times = [f64::INFINITY; 2];
+        let mut times = [Vec::new(), Vec::new()];
         for _ in 0..turns {
-            for (job, time) in jobs.iter().zip(&mut times) {
+            for (job, times) in jobs.iter().zip(&mut times) {
                 let start = now();
                 job()?;
-                *time = time.min(start.elapsed().as_secs_f64());
+                times.push(start.elapsed());
             }
         }
-        Ok(times)
+        Ok(times.map(|mut times| {
+            times.sort_unstable();
+            times[times.len() / 2].as_secs_f64()
+        }))
     })
 }
 
