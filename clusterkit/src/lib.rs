@@ -261,6 +261,8 @@ pub mod internal {
     pub use crate::node::handle::NodeHandle;
     pub use crate::node::local_finding::LocalFinding;
     pub use crate::node::requests::{Attempt, WaitPermit};
+    pub use crate::node::turn::Work;
+    pub use crate::ownership::proof::LeaseProof;
     pub use clusterkit_core::notice::{Impact, Notice};
     pub use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
     pub use clusterkit_http::api::v1::StatusDocument;

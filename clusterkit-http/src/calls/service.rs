@@ -18,8 +18,9 @@ pub trait CallService: Send + Sync + 'static {
     /// Returns the names of the commands, and those of the queries.
     fn names(&self) -> (Vec<&'static str>, Vec<&'static str>);
 
-    /// Runs `requests` in their order, and replies to each. They are all for the same partition,
-    /// and are either all commands, or all queries with the same staleness.
+    /// Runs `requests` as one turn, and replies to each as soon as it has ended. They are sorted by
+    /// partition, and are either all commands, or all queries with the same staleness. The requests
+    /// of one partition run in their order.
     fn run(&self, requests: Vec<CallRequest>, replies: CallReplies) -> BoxFuture<'static, ()>;
 
     /// Sends `call` to the node that serves it, and returns the answer as JSON.

@@ -50,6 +50,12 @@ impl Engine {
         self.adopt(state).await
     }
 
+    /// Returns whether [`Self::admit_state`] would succeed without waiting, unless a restore is
+    /// unfinished.
+    pub(crate) fn is_adopted(&self, state: usize) -> bool {
+        self.machine.states[state].is_used()
+    }
+
     /// Allows writes to `state` once all live members have that state, or one member has already
     /// allowed writes to it.
     pub(crate) async fn adopt(&self, state: usize) -> Result<(), Error> {

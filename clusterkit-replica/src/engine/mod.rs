@@ -18,6 +18,7 @@ mod lifecycle;
 mod queries;
 pub(crate) mod reads;
 mod repeats;
+pub(crate) mod turn;
 pub(crate) mod writes;
 
 use std::sync::Arc;

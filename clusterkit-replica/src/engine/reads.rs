@@ -56,6 +56,56 @@ impl Engine {
         self.count_read(partition, begun, found)
     }
 
+    /// Serves those of the `reads` that need not wait, at [`Fresh::Latest`] and with two proofs of
+    /// the lease for all of them. `view` reads the stores, and may decline. `end` is called for
+    /// each read, with the result of `view` and the time if that result may be sent. Otherwise the
+    /// read needs [`Self::read_blocking`].
+    pub(crate) fn read_turn<R, T>(
+        &self,
+        reads: impl ExactSizeIterator<Item = (PartitionId, R)>,
+        begun: Instant,
+        mut view: impl FnMut(&R) -> Option<T>,
+        mut end: impl FnMut(R, Option<(T, Instant)>),
+    ) {
+        let handle = self.host.handle();
+        let cluster = self.host.view();
+        let may_read_here = !self.machine.is_blocking() && !cluster.awaits_restore();
+        let before = handle.prove().filter(|_| may_read_here);
+        let mut passed = None;
+        let viewed = Vec::from_iter(reads.map(|(partition, read)| {
+            let mut try_view = || {
+                let token = before.as_ref()?.token_for_new_work(partition)?;
+                // One barrier serves all reads of a partition, because they have arrived together.
+                let partitions = &self.partitions;
+                if passed != Some(partition)
+                    && !partitions.is_past_barrier(partition, token.epoch(), cluster.version())
+                {
+                    return None;
+                }
+                passed = Some(partition);
+                let work = handle.begin_read(token, begun);
+                let found = work.timed(|| view(&read));
+                Some((work, found))
+            };
+            let viewed = try_view();
+            (read, viewed)
+        }));
+        // The ownership is proven again after the reads: a node that was paused must not return
+        // stale data.
+        let after = handle.prove();
+        let now = self.host.now();
+        for (read, viewed) in viewed {
+            let result = viewed.and_then(|(work, found)| {
+                let is_owned = after
+                    .as_ref()
+                    .is_some_and(|after| after.renews(work.token()));
+                work.end(now, !is_owned);
+                Some((found.filter(|_| is_owned)?, now))
+            });
+            end(read, result);
+        }
+    }
+
     /// Like [`Self::read`], but calls `view` on the pool for blocking work if a store may block.
     pub(crate) async fn read_blocking<T: Send + 'static>(
         &self,

@@ -1,29 +1,29 @@
-//! The application's writes on a primary: their admission control, and the wait for their
-//! acknowledgement.
+//! The application's writes on a primary: their entry points and their admission control. `turn`
+//! waits for their acknowledgement.
 //!
-//! The unit is a batch of one partition. It takes one proof of ownership and one update of the
-//! replica, so its entries share a record of the WAL, a request to each follower, and a commit.
-//! Each operation still has its own position.
+//! The unit is a batch of one partition. It takes one update of the replica, so its entries share a
+//! record of the WAL, a request to each follower, and a commit. Each operation still has its own
+//! position.
 
-use std::pin::pin;
 use std::slice;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::error::GuardError;
 use clusterkit::id::{Epoch, PartitionId};
-use clusterkit::ownership::{NoToken, OwnershipToken};
+use clusterkit::ownership::NoToken;
 use clusterkit_core::time::Instant;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::ack::Ack;
 use crate::engine::Engine;
 use crate::engine::budget::{WriteBudget, cost};
+use crate::engine::turn::{Outcomes, Report, Slot, Terms, WriteBatch};
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::host::view::PartitionView;
-use crate::machine::AnyAnswer;
+use crate::machine::answers::{Answers, AnyAnswer};
 use crate::machine::operation::Encoded;
 use crate::partitions::local::LocalPartition;
 use crate::persist::space::Admission;
@@ -43,9 +43,6 @@ pub(crate) type Outcome = Result<Written<AnyAnswer>, Error>;
 /// operation was written.
 pub(crate) type Batched<T> = Result<Vec<Result<T, Error>>, Error>;
 
-/// The position of a write, and the receiver of its answer. A repeated write has no receiver.
-type Appended = (Position, Option<oneshot::Receiver<AnyAnswer>>);
-
 pub(crate) const fn not_primary(partition: PartitionId, error: GuardError) -> Error {
     let reason = match error {
         GuardError::NotOwner(reason) | GuardError::Lost(reason) => reason,
@@ -54,27 +51,38 @@ pub(crate) const fn not_primary(partition: PartitionId, error: GuardError) -> Er
     Error::NotPrimary { partition, reason }
 }
 
-fn only<T>(batch: Batched<T>) -> Result<T, Error> {
-    batch?
-        .pop()
-        .expect("invariant: each operation has a result")
+/// Keeps the result of a turn that has one batch.
+struct Only<T>(Mutex<Option<T>>);
+
+impl<T> Only<T> {
+    const fn new() -> Self {
+        Self(Mutex::new(None))
+    }
+
+    fn set(&self, result: T) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+    }
+
+    fn take(&self) -> T {
+        let result = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        result.expect("invariant: a turn reports each batch")
+    }
 }
 
-fn first_error<T>(batch: &Batched<T>) -> Option<&Error> {
-    batch.as_ref().map_or_else(Some, |results| {
-        results.iter().find_map(|result| result.as_ref().err())
-    })
+fn first(outcomes: Outcomes<'_>) -> Outcome {
+    let first = outcomes?.next();
+    first.expect("invariant: each operation has an outcome")
 }
 
 /// The operations that one call appends to a log.
 #[derive(Clone, Copy)]
-struct AppendRequest<'a> {
+pub(super) struct AppendRequest<'a> {
+    pub(super) partition: PartitionId,
     /// The epoch in which this node owns the partition.
-    epoch: Epoch,
-    wall: UnixMillis,
-    ops: &'a [Encoded],
+    pub(super) epoch: Epoch,
+    pub(super) ops: &'a [Encoded],
     /// `None` stands for the level that the cluster has set.
-    ack: Option<Ack>,
+    pub(super) ack: Option<Ack>,
 }
 
 impl Engine {
@@ -90,10 +98,12 @@ impl Engine {
         if let Err(error) = self.admit_state(state).await {
             return self.record_write(begun, Err(error));
         }
-        only(
-            self.write_all(partition, slice::from_ref(&op), ack, begun)
-                .await,
-        )
+        let only = Only::new();
+        let ops = slice::from_ref(&op);
+        let report: Report<'_> = &|_, outcomes, _| only.set(first(outcomes));
+        self.write_turn(&[WriteBatch { partition, ops }], ack, begun, report)
+            .await;
+        only.take()
     }
 
     /// Writes any number of operations of `state`, in batches that fit into the write budget.
@@ -116,7 +126,14 @@ impl Engine {
             });
             let batch;
             (batch, ops) = ops.split_at(fitting.count().max(1));
-            match self.write_all(partition, batch, None, begun).await {
+            let only: Only<Batched<_>> = Only::new();
+            let report: Report<'_> = &|_, outcomes, _| only.set(outcomes.map(Vec::from_iter));
+            let batches = [WriteBatch {
+                partition,
+                ops: batch,
+            }];
+            self.write_turn(&batches, None, begun, report).await;
+            match only.take() {
                 Ok(written) => outcomes.extend(written),
                 Err(error) if outcomes.is_empty() => return Err(error),
                 Err(error) => {
@@ -130,120 +147,48 @@ impl Engine {
         Ok(outcomes)
     }
 
-    /// Writes `ops`, whose states are admitted, in their order.
-    pub(crate) async fn write_all(
+    /// Writes `batches`, whose states are admitted, and calls `report` for each one when it has
+    /// ended.
+    pub(crate) async fn write_turn(
         &self,
-        partition: PartitionId,
-        ops: &[Encoded],
+        batches: &[WriteBatch<'_>],
         ack: Option<Ack>,
         begun: Instant,
-    ) -> Batched<Written<AnyAnswer>> {
-        let attempt = self.host.attempt(begun);
-        let mut batch = None;
-        let write = async |token: OwnershipToken| {
-            let submitted = self.submit_all(partition, token.epoch(), ops, ack).await;
-            first_error(batch.insert(submitted)).is_some()
+        report: Report<'_>,
+    ) {
+        let terms = Terms {
+            engine: self,
+            ack,
+            begun,
+            report,
         };
-        let guarded = self
-            .host
-            .node()
-            .guard_checked(partition, write, |is_error| *is_error);
-        let batch = match (guarded.await, batch) {
-            // The operations may be written although this node has lost the partition.
-            (Err(_), Some(Ok(outcomes))) => {
-                let unknown = |Written { position, .. }| {
-                    Err(Error::Unknown {
-                        partition,
-                        position,
-                    })
-                };
-                Ok(outcomes
-                    .into_iter()
-                    .map(|outcome| outcome.and_then(unknown))
-                    .collect())
-            }
-            (_, Some(batch)) => batch,
-            (Err(error), None) => Err(not_primary(partition, error)),
-            (Ok(_), None) => Err(Error::TooOld { partition }),
-        };
-        self.host.conclude(attempt, first_error(&batch));
-        self.host
-            .node()
-            .load()
-            .add_batched(partition, ops.len().saturating_sub(1), false);
-        let took = self.host.now().saturating_since(begun);
-        for index in 0..ops.len() {
-            let error = batch
-                .as_ref()
-                .map_or_else(Some, |outcomes| outcomes[index].as_ref().err());
-            self.host.metrics.record_write(error, took);
-        }
-        batch
+        terms.write(batches).await;
     }
 
-    /// Appends an operation as the primary of `epoch`, and waits until it is applied.
+    /// Appends an operation as the primary of `epoch`, and waits until it is applied. The caller
+    /// guards the ownership, and records the write in the metrics.
     pub(crate) async fn submit(
         &self,
         partition: PartitionId,
         epoch: Epoch,
         op: Encoded,
     ) -> Outcome {
-        only(
-            self.submit_all(partition, epoch, slice::from_ref(&op), None)
-                .await,
-        )
-    }
-
-    /// Appends `ops` as the primary of `epoch`, and waits until they are acknowledged.
-    async fn submit_all(
-        &self,
-        partition: PartitionId,
-        epoch: Epoch,
-        ops: &[Encoded],
-        ack: Option<Ack>,
-    ) -> Batched<Written<AnyAnswer>> {
-        let appended = self.append(partition, epoch, ops, ack).await?;
-        let mut timeout = pin!(tokio::time::sleep(WAIT_TIMEOUT));
-        let mut outcomes = Vec::with_capacity(ops.len());
-        // Wait for the operations in reverse order, so that the task is woken only once.
-        for (op, appended) in ops.iter().zip(appended).rev() {
-            let (position, answer) = match appended {
-                Ok(appended) => appended,
-                Err(error) => {
-                    outcomes.push(Err(error));
-                    continue;
-                }
-            };
-            let answering = async {
-                match (answer, op.id) {
-                    _ if ack == Some(Ack::Primary) => {
-                        Box::pin(self.await_durable(partition, epoch, position)).await
-                    }
-                    (Some(answer), _) => answer.await.ok(),
-                    (None, id) => {
-                        let first =
-                            Box::pin(self.first_answer(partition, epoch, id?, position)).await;
-                        Some(Box::new(FirstAnswer(first?)) as _)
-                    }
-                }
-            };
-            let answer = tokio::select! {
-                biased;
-                answer = answering => answer,
-                () = &mut timeout => None,
-            };
-            let written = answer.map(|answer| Written::new(position, answer));
-            outcomes.push(written.ok_or(Error::Unknown {
-                partition,
-                position,
-            }));
-        }
-        outcomes.reverse();
-        Ok(outcomes)
+        let only = Only::new();
+        let terms = Terms {
+            engine: self,
+            ack: None,
+            begun: self.host.now(),
+            report: &|_, outcomes, _| only.set(first(outcomes)),
+        };
+        let ops = slice::from_ref(&op);
+        terms
+            .write_alone(0, WriteBatch { partition, ops }, epoch, None)
+            .await;
+        only.take()
     }
 
     /// Waits until the entry at `position` is durable on this node, the primary of `epoch`.
-    async fn await_durable(
+    pub(super) async fn await_durable(
         &self,
         partition: PartitionId,
         epoch: Epoch,
@@ -264,16 +209,26 @@ impl Engine {
         }
     }
 
-    /// Appends `ops` as the primary of `epoch`. Waits for reconciliation, disk space and write
-    /// budget.
-    async fn append(
+    /// Appends a batch whose first attempt has failed with `error`. Waits for reconciliation, disk
+    /// space and write budget.
+    pub(super) async fn append_after(
         &self,
-        partition: PartitionId,
-        epoch: Epoch,
-        ops: &[Encoded],
-        ack: Option<Ack>,
-    ) -> Batched<Appended> {
-        let mut appended = self.try_append(partition, epoch, ops, ack, None);
+        error: Error,
+        request: AppendRequest<'_>,
+        slots: &mut Vec<Slot>,
+        answers: &Answers,
+    ) -> Result<(), Error> {
+        let AppendRequest {
+            partition,
+            epoch,
+            ops,
+            ..
+        } = request;
+        let mut try_again = |reserved| {
+            let wall = self.host.node().wall();
+            self.try_append(request, wall, reserved, slots, answers)
+        };
+        let mut appended = Err(error);
         // Another thread may have finished the reconciliation since the rejection.
         let is_due = |local: &mut LocalPartition| {
             local.replica.needs_reconciliation() || local.replica.is_primary_in(epoch)
@@ -281,8 +236,8 @@ impl Engine {
         if matches!(appended, Err(Error::NotPrimary { .. }))
             && self.partitions.peek(partition, is_due) == Some(true)
         {
-            Box::pin(self.partitions.read_barrier(partition, epoch)).await?;
-            appended = self.try_append(partition, epoch, ops, ack, None);
+            self.partitions.read_barrier(partition, epoch).await?;
+            appended = try_again(None);
         }
         if matches!(appended, Err(Error::TooFewCopies { .. }))
             && self.host.view().slow_node().is_some()
@@ -296,8 +251,8 @@ impl Engine {
                 };
                 (!view.partition(partition).is_some_and(is_due)).then_some(())
             });
-            Box::pin(readmitted).await;
-            appended = self.try_append(partition, epoch, ops, ack, None);
+            readmitted.await;
+            appended = try_again(None);
         }
         if matches!(appended, Err(Error::Busy { .. }))
             && let Ok(locks) = self.partitions.locks(partition)
@@ -314,11 +269,11 @@ impl Engine {
                     // The budget is acquired only after that wait, so that one full partition does
                     // not take the budget of the others.
                     let reserved = budget.acquire(ops.iter().map(cost).sum()).await;
-                    appended = self.try_append(partition, epoch, ops, ack, reserved);
+                    appended = try_again(reserved);
                 }
             };
             // After a timeout, the result is still `Busy`.
-            let waited = Box::pin(tokio::time::timeout(WAIT_TIMEOUT, waiting)).await;
+            let waited = tokio::time::timeout(WAIT_TIMEOUT, waiting).await;
             if let (Err(_), Some(disk)) = (waited, &self.disk)
                 && self.admit(ops.iter()) != Admission::Accept
             {
@@ -329,29 +284,20 @@ impl Engine {
         appended
     }
 
-    /// Appends `ops` as the primary of `epoch`, without waiting. Without a permit in `reserved`,
-    /// takes one from the write budget.
-    fn try_append(
+    /// Appends a batch without waiting, and adds a slot for each of its operations. After an error,
+    /// nothing is appended or added. Without a permit in `reserved`, takes one from the write
+    /// budget.
+    pub(super) fn try_append(
         &self,
-        partition: PartitionId,
-        epoch: Epoch,
-        ops: &[Encoded],
-        ack: Option<Ack>,
+        request: AppendRequest<'_>,
+        wall: UnixMillis,
         reserved: Option<OwnedSemaphorePermit>,
-    ) -> Batched<Appended> {
-        let wall = self.host.node().wall();
+        slots: &mut Vec<Slot>,
+        answers: &Answers,
+    ) -> Result<(), Error> {
+        let partition = request.partition;
         let appended = self.partitions.update(partition, |local| {
-            self.append_to(
-                partition,
-                local,
-                AppendRequest {
-                    epoch,
-                    wall,
-                    ops,
-                    ack,
-                },
-                reserved,
-            )
+            self.append_to(local, request, wall, reserved, slots, Some(answers))
         });
         let reason = NoToken::NotPrimary { partition };
         appended.unwrap_or(Err(Error::NotPrimary { partition, reason }))
@@ -360,14 +306,16 @@ impl Engine {
     /// The part of [`Self::try_append`] for which the replica is locked.
     fn append_to(
         &self,
-        partition: PartitionId,
         local: &mut LocalPartition,
         request: AppendRequest<'_>,
+        wall: UnixMillis,
         mut reserved: Option<OwnedSemaphorePermit>,
-    ) -> Batched<Appended> {
+        slots: &mut Vec<Slot>,
+        answers: Option<&Answers>,
+    ) -> Result<(), Error> {
         let AppendRequest {
+            partition,
             epoch,
-            wall,
             ops,
             ack,
         } = request;
@@ -397,48 +345,48 @@ impl Engine {
                 need,
             });
         }
-        let mut appended: Vec<Result<Appended, Error>> = Vec::with_capacity(ops.len());
+        let first_slot = slots.len();
         let mut admitted = None;
         let mut client_log = None;
         for (index, op) in ops.iter().enumerate() {
-            if op.needs_previous && appended.last().is_some_and(Result::is_err) {
-                appended.push(Err(Error::Busy { partition }));
+            if op.needs_previous && matches!(slots[first_slot..], [.., Slot::Ended(Err(_))]) {
+                slots.push(Slot::Ended(Err(Error::Busy { partition })));
                 continue;
             }
             if let Some(first) = self
                 .find_first(partition, local, op, &mut client_log)
                 .transpose()
             {
-                appended.push(first.map(|first| (first, None)));
+                slots.push(first.map_or_else(|error| Slot::Ended(Err(error)), Slot::Repeated));
                 continue;
             }
             if let Some(reason) = self.machine.refusal(&op.bytes) {
-                appended.push(Err(Error::Diverging { reason }));
+                slots.push(Slot::Ended(Err(Error::Diverging { reason })));
                 continue;
             }
             // Room is reserved only now, because a repeated write needs none. If that fails,
             // nothing of this batch has been appended yet.
             let (permit, takes_only_deletes) = match &mut admitted {
                 Some(admitted) => admitted,
-                None => admitted.insert(self.make_room(
-                    partition,
-                    local,
-                    need,
-                    &ops[index..],
-                    reserved.take(),
-                )?),
+                None => {
+                    let room =
+                        self.make_room(partition, local, need, &ops[index..], reserved.take());
+                    admitted.insert(room.inspect_err(|_| slots.truncate(first_slot))?)
+                }
             };
-            appended.push(if *takes_only_deletes && !op.is_delete {
-                Err(Error::DiskFull { partition })
-            } else {
-                let permit = permit
-                    .split(cost(op))
-                    .expect("invariant: the permit covers the batch");
-                let (position, answer) = local.append(op.bytes.clone(), ack, wall, permit);
-                Ok((position, Some(answer)))
-            });
+            if *takes_only_deletes && !op.is_delete {
+                slots.push(Slot::Ended(Err(Error::DiskFull { partition })));
+                continue;
+            }
+            let permit = permit
+                .split(cost(op))
+                .expect("invariant: the permit covers the batch");
+            let answers = answers.filter(|_| ack != Some(Ack::Primary));
+            let writer = answers.map(|answers| answers.writer(slots.len()));
+            let position = local.append(op.bytes.clone(), ack, wall, permit, writer);
+            slots.push(Slot::Appended(position));
         }
-        Ok(appended)
+        Ok(())
     }
 
     /// Reserves disk space and write budget for `ops`. `need` is the number of in-sync replicas
@@ -524,13 +472,14 @@ impl Engine {
             .partitions
             .run_timers(|partition, local, (epoch, wall), op| {
                 let request = AppendRequest {
+                    partition,
                     epoch,
-                    wall,
                     ops: slice::from_ref(op),
                     ack: None,
                 };
-                let appended = self.append_to(partition, local, request, None);
-                only(appended).is_ok()
+                let mut slots = Vec::new();
+                let appended = self.append_to(local, request, wall, None, &mut slots, None);
+                appended.is_ok() && !matches!(slots[..], [Slot::Ended(Err(_))])
             });
         firing.await;
     }

@@ -6,16 +6,13 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit_base::codec::Fingerprint;
-use tokio::sync::oneshot;
 
+use super::answers::{AnyAnswer, Writer};
 use super::ids::IdHash;
 use super::operation::{InputHash, half};
 use crate::position::Position;
 use crate::protocol::checks::{Checked, Hashes, OpKind, SHAPE_BITS};
 use crate::protocol::log::Entry;
-
-/// The result of an operation, in the type of its state.
-pub(crate) type AnyAnswer = Box<dyn Any + Send>;
 
 pub(crate) struct Due {
     pub(crate) position: Position,
@@ -47,7 +44,7 @@ pub(crate) struct Due {
     /// The answer as a record. It is empty if `apply` has panicked, and `None` if this replica does
     /// not know the answer.
     pub(crate) encoded: Option<Bytes>,
-    pub(crate) writer: Option<oneshot::Sender<AnyAnswer>>,
+    pub(crate) writer: Option<Writer>,
     pub(super) answer: Option<AnyAnswer>,
 }
 
@@ -96,7 +93,7 @@ impl Due {
     /// Sends the answer to the writer, which may have stopped waiting.
     pub(crate) fn reply(self) {
         if let Some((writer, answer)) = self.writer.zip(self.answer) {
-            drop(writer.send(answer));
+            writer.send(answer);
         }
     }
 }

@@ -8,6 +8,7 @@
 //! cluster or the WAL, and does not order the calls of a store: `partitions` does.
 
 pub(crate) mod adapter;
+pub(crate) mod answers;
 pub(crate) mod bases;
 pub(crate) mod chunks;
 pub(crate) mod divergence;
@@ -44,11 +45,12 @@ use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::adapter::{AnyStore, Rejected, Unreadable};
+pub(crate) use self::answers::AnyAnswer;
 use self::bases::Bases;
 use self::divergence::Divergence;
 use self::drift::Drift;
 use self::due::Action;
-pub(crate) use self::due::{AnyAnswer, Due};
+pub(crate) use self::due::Due;
 use self::halts::{Cause, Halts};
 use self::history::{History, Record};
 use self::ids::{IdLimits, Ids, Remembered};

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use clusterkit::id::{Epoch, RaftId};
+use clusterkit::id::{Epoch, PartitionId, RaftId};
 use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::time::Instant;
 use tokio::sync::{mpsc, oneshot};
@@ -65,8 +65,8 @@ impl Peers {
         let _ = self.start_sender.set(Box::new(start));
     }
 
-    /// Returns the outbox for `node`, whose task runs from the first call on.
-    pub(crate) fn outbox(&self, node: RaftId) -> Arc<Outbox> {
+    /// Puts `partition` into the outbox for `node`, whose task runs from the first call on.
+    pub(crate) fn schedule(&self, node: RaftId, partition: PartitionId) {
         let mut outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
         let outbox = outboxes.entry(node).or_insert_with(|| {
             let outbox = Arc::new(Outbox::new());
@@ -74,7 +74,7 @@ impl Peers {
             start.expect("invariant: the engine has set a sender")(node, Arc::clone(&outbox));
             outbox
         });
-        Arc::clone(outbox)
+        outbox.due.add([partition]);
     }
 
     /// Returns the peers with an outstanding request, and since when they have not responded.

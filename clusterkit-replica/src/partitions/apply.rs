@@ -75,10 +75,10 @@ impl Partitions {
         // This process has checked the entries that it has appended.
         let is_own = local.replica.is_primary_in(position.epoch);
         self.machine.read(partition, &mut due, !is_own).ok()?;
-        local.replica.next_to_apply()?;
+        local.replica.mark_applied(position);
         // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome
         // is unknown.
-        let waiting = local.in_flight.get_mut(&position.seq);
+        let waiting = local.in_flight_at(position.seq);
         let waiting = waiting.and_then(|write| Some((write.writer.take()?, write.ack)));
         let waiting = waiting.filter(|(_, ack)| local.replica.isr_size() >= local.needs(*ack));
         due.writer = waiting.map(|(writer, _)| writer);
@@ -122,11 +122,7 @@ impl Partitions {
             self.set_timers(partition, local, Vec::new());
         }
         local.replica.trim_as_follower();
-        while let Some(first) = local.in_flight.first_entry()
-            && *first.key() <= local.replica.completed_seq()
-        {
-            first.remove();
-        }
+        local.release_completed();
         // Nothing is applied any more, so a read could miss an acknowledged write.
         if self.machine.failure().is_some() {
             local.set_restoring(true);

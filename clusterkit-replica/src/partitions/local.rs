@@ -1,19 +1,20 @@
 //! [`LocalPartition`]: what the lock of one replica protects. `Partitions::update` and
 //! `Partitions::peek` lend it out.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{Epoch, PartitionId};
 use clusterkit_core::time::Instant;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::ack::Ack;
 use crate::error::Error;
 use crate::host::view::{ClusterView, PartitionView};
-use crate::machine::{AnyAnswer, Machine};
+use crate::machine::Machine;
+use crate::machine::answers::Writer;
 use crate::partitions::alarms::Timing;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
@@ -22,6 +23,9 @@ use crate::protocol::condition::{Condition, Flaw};
 /// A partition accepts a further operation, of any size, while at most this many bytes are in
 /// flight.
 const IN_FLIGHT_MAX_BYTES: usize = 4 << 20;
+
+/// An idle partition keeps room for at most this many writes in flight.
+const IN_FLIGHT_KEPT: usize = 16;
 
 /// The replica of one partition on this node, with its bookkeeping.
 pub(crate) struct LocalPartition {
@@ -37,8 +41,8 @@ pub(crate) struct LocalPartition {
     pub(crate) size: usize,
     /// The number of members, in sync or not.
     members: u32,
-    /// The operations that this primary has accepted and not completed yet, by sequence number.
-    pub(super) in_flight: BTreeMap<u64, InFlight>,
+    /// The operations that this primary has accepted and not completed yet, in their order.
+    pub(super) in_flight: VecDeque<InFlight>,
     /// The cached read index for bounded-staleness reads, and the time at which it covered every
     /// acknowledged write.
     pub(crate) cached_read_index: Option<(Instant, Position)>,
@@ -74,8 +78,9 @@ pub(crate) struct LocalPartition {
 }
 
 pub(super) struct InFlight {
-    /// `None`: the write uses [`Ack::Primary`], or its result was sent.
-    pub(super) writer: Option<oneshot::Sender<AnyAnswer>>,
+    pub(super) seq: u64,
+    /// `None`: the write is a timer's, uses [`Ack::Primary`], or its result was sent.
+    pub(super) writer: Option<Writer>,
     pub(super) ack: Ack,
     permit: OwnedSemaphorePermit,
 }
@@ -99,7 +104,7 @@ impl LocalPartition {
             min_in_sync: 1,
             size: 0,
             members: 1,
-            in_flight: BTreeMap::new(),
+            in_flight: VecDeque::new(),
             cached_read_index: None,
             torn_by: None,
             is_restoring: false,
@@ -217,7 +222,7 @@ impl LocalPartition {
 
     /// Returns the shares of the write budget that the operations in flight hold.
     pub(crate) fn permits(&mut self) -> impl Iterator<Item = &mut OwnedSemaphorePermit> {
-        self.in_flight.values_mut().map(|write| &mut write.permit)
+        self.in_flight.iter_mut().map(|write| &mut write.permit)
     }
 
     /// Returns whether another operation may be in flight.
@@ -240,10 +245,9 @@ impl LocalPartition {
             .in_flight
             .iter()
             .rev()
-            .filter(|(_, write)| will_complete(write));
-        let last_abandoned =
-            waiting.find(|(_, write)| write.writer.iter().all(|writer| writer.is_closed()));
-        last_abandoned.map_or(0, |(seq, _)| *seq)
+            .filter(|write| will_complete(write));
+        let last_abandoned = waiting.find(|write| write.writer.iter().all(Writer::is_abandoned));
+        last_abandoned.map_or(0, |write| write.seq)
     }
 
     /// Returns the last position that a read must have applied, if this replica is an established
@@ -276,15 +280,16 @@ impl LocalPartition {
         self.replica.set_awaits_member(awaits_member);
     }
 
-    /// Appends `op` as the primary, and holds `permit` until it is complete. Also returns the
-    /// receiver of its answer.
+    /// Appends `op` as the primary, and holds `permit` until it is complete. `writer` gets
+    /// the answer.
     pub(crate) fn append(
         &mut self,
         op: Bytes,
         ack: Option<Ack>,
         wall: UnixMillis,
         permit: OwnedSemaphorePermit,
-    ) -> (Position, oneshot::Receiver<AnyAnswer>) {
+        writer: Option<Writer>,
+    ) -> Position {
         debug_assert!(op.len() <= permit.num_permits(), "the budget lacks a write");
         let position = self.replica.append(Some(op), wall);
         match ack {
@@ -293,17 +298,37 @@ impl LocalPartition {
             Some(Ack::Quorum) => self.replica.mark_quorum_write(),
             Some(Ack::Primary) => self.replica.mark_primary_write(),
         }
-        let ack = ack.unwrap_or(Ack::All);
-        let (sender, answer) = oneshot::channel();
-        let writer = (ack != Ack::Primary).then_some(sender);
-        self.in_flight.insert(
-            position.seq,
-            InFlight {
-                writer,
-                ack,
-                permit,
-            },
+        debug_assert!(
+            self.in_flight
+                .back()
+                .is_none_or(|last| last.seq < position.seq),
+            "the writes in flight are not sorted"
         );
-        (position, answer)
+        self.in_flight.push_back(InFlight {
+            seq: position.seq,
+            writer,
+            ack: ack.unwrap_or(Ack::All),
+            permit,
+        });
+        position
+    }
+
+    /// Returns the write in flight whose entry is `seq`.
+    pub(super) fn in_flight_at(&mut self, seq: u64) -> Option<&mut InFlight> {
+        let index = self.in_flight.binary_search_by_key(&seq, |write| write.seq);
+        self.in_flight.get_mut(index.ok()?)
+    }
+
+    /// Releases the writes that are complete.
+    pub(super) fn release_completed(&mut self) {
+        let completed = self.replica.completed_seq();
+        while self
+            .in_flight
+            .pop_front_if(|write| write.seq <= completed)
+            .is_some()
+        {}
+        if self.in_flight.is_empty() && self.in_flight.capacity() > IN_FLIGHT_KEPT {
+            self.in_flight = VecDeque::new();
+        }
     }
 }

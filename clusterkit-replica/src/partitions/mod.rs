@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
-use clusterkit::id::{PartitionId, RaftId};
+use clusterkit::id::PartitionId;
 use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock, watch};
 
 use self::alarms::Alarms;
@@ -234,16 +234,15 @@ impl Partitions {
             local.awaits_checkpoint = true;
             self.uncheckpointed.add([partition]);
         }
-        let followers: Vec<RaftId> = local.replica.followers_to_send().collect();
+        for follower in local.replica.followers_to_send() {
+            self.peers.schedule(follower, partition);
+        }
         let needs_reconciliation = local.replica.needs_reconciliation();
         drop(local);
         if needs_reconciliation {
             self.unreconciled.add([partition]);
         }
         slot.changed.notify_waiters();
-        for follower in followers {
-            self.peers.outbox(follower).due.add([partition]);
-        }
     }
 
     /// Queues a replica with mismatches for `backup::verdict`. A replica that has become the
@@ -376,17 +375,16 @@ impl Partitions {
     /// commit index to its followers.
     pub(crate) fn tick_active(&self, mut tick: impl FnMut(PartitionId, &mut ReplicaState)) {
         for partition in self.active.take(usize::MAX) {
-            let found = self.peek(partition, |local| {
+            self.peek(partition, |local| {
                 tick(partition, &mut local.replica);
                 local.is_active = !local.replica.is_idle();
                 if local.is_active {
                     self.active.add([partition]);
                 }
-                local.replica.followers_to_notify().collect::<Vec<_>>()
+                for follower in local.replica.followers_to_notify() {
+                    self.peers.schedule(follower, partition);
+                }
             });
-            for node in found.into_iter().flatten() {
-                self.peers.outbox(node).due.add([partition]);
-            }
         }
     }
 

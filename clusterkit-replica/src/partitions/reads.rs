@@ -27,6 +27,29 @@ pub(crate) struct OpenSnapshot {
     pub(crate) chunks: Chunks,
 }
 
+/// Returns `None` while a read on the primary of `epoch` must wait. After that, returns the applied
+/// position, unless another node may have become the primary. `last_abandoned` remembers the last
+/// write that the read has to wait for.
+fn barrier(
+    local: &LocalPartition,
+    epoch: Epoch,
+    last_abandoned: &mut Option<u64>,
+) -> Option<Option<Position>> {
+    let replica = &local.replica;
+    let has_data = replica.is_established() && local.condition().may_serve_reads();
+    let is_ready = replica.is_primary_in(epoch) && has_data && {
+        let current = local.last_abandoned();
+        replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))
+    };
+    if is_ready {
+        Some(Some(replica.applied()))
+    } else if replica.epoch() > epoch {
+        Some(None)
+    } else {
+        None
+    }
+}
+
 impl Partitions {
     /// The read barrier of the primary of `epoch`: waits until it has applied every acknowledged
     /// write, and knows the outcome of the writes whose writers have stopped waiting. Returns the
@@ -37,34 +60,46 @@ impl Partitions {
         epoch: Epoch,
     ) -> Result<Position, Error> {
         let mut last_abandoned = None;
-        let mut outcome = |local: &mut LocalPartition| {
-            let replica = &local.replica;
-            let has_data = replica.is_established() && local.condition().may_serve_reads();
-            let is_ready = replica.is_primary_in(epoch) && has_data && {
-                let current = local.last_abandoned();
-                replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))
-            };
-            // Another node may have become the primary.
-            if is_ready || replica.epoch() > epoch {
-                Some(is_ready.then(|| replica.applied()))
-            } else {
-                None
-            }
-        };
-        // Most reads find a replica that has seen the current view, and need neither an update nor
-        // a timer.
         let version = self.host.view().version();
-        let at_once = self.peek(partition, |local| {
-            local.check_may_lead()?;
-            let is_current = local.version >= version;
-            Ok::<_, Error>(is_current.then(|| outcome(local)?).flatten())
-        });
-        if let Some(applied) = at_once.transpose()?.flatten() {
+        if let Some(applied) = self.pass_barrier(partition, epoch, version, &mut last_abandoned)? {
             return Ok(applied);
         }
         self.update(partition, |_| ());
+        let outcome = |local: &mut LocalPartition| barrier(local, epoch, &mut last_abandoned);
         let applied = Box::pin(self.wait_for(partition, WAIT_TIMEOUT, outcome));
         applied.await.flatten().ok_or(Error::TooOld { partition })
+    }
+
+    /// Returns whether [`Self::read_barrier`] would succeed at once, under the view `version`.
+    pub(crate) fn is_past_barrier(
+        &self,
+        partition: PartitionId,
+        epoch: Epoch,
+        version: u64,
+    ) -> bool {
+        matches!(
+            self.pass_barrier(partition, epoch, version, &mut None),
+            Ok(Some(_))
+        )
+    }
+
+    /// Most reads find a replica that has seen the current view, and need neither an update nor a
+    /// timer.
+    fn pass_barrier(
+        &self,
+        partition: PartitionId,
+        epoch: Epoch,
+        version: u64,
+        last_abandoned: &mut Option<u64>,
+    ) -> Result<Option<Position>, Error> {
+        let passed = self.peek(partition, |local| {
+            local.check_may_lead()?;
+            if local.version < version {
+                return Ok(None);
+            }
+            Ok(barrier(local, epoch, last_abandoned).flatten())
+        });
+        passed.unwrap_or(Ok(None))
     }
 
     /// Calls `prepare` with the replica of `partition`, and then `call`, with no operation applied

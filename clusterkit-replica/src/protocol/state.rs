@@ -401,23 +401,32 @@ impl ReplicaState {
         self.assert_positions();
     }
 
+    /// Counts the entry at `position`, which [`Self::next_entry`] has returned, as applied.
+    pub(crate) fn mark_applied(&mut self, position: Position) {
+        debug_assert!(
+            self.can_apply() && position.seq == self.applied.seq + 1,
+            "the entry may not be applied"
+        );
+        if let Some(primary) = &mut self.primary
+            && let Some(quorum_writes) = &mut primary.quorum_writes
+        {
+            quorum_writes.pop_front_if(|next| *next == position.seq);
+        }
+        self.applied = position;
+    }
+
     /// Returns the next entry that may be applied, and counts it as applied.
+    #[cfg(test)]
     pub(crate) fn next_to_apply(&mut self) -> Option<(Position, Entry)> {
         if !self.can_apply() {
             return None;
         }
-        let seq = self.applied.seq + 1;
-        if let Some(primary) = &mut self.primary
-            && let Some(quorum_writes) = &mut primary.quorum_writes
-        {
-            quorum_writes.pop_front_if(|next| *next == seq);
-        }
-        let entry = self.log.entry(seq)?.clone();
-        self.applied = self.log.position(seq)?;
-        Some((self.applied, entry))
+        let (position, entry) = self.next_entry()?;
+        self.mark_applied(position);
+        Some((position, entry))
     }
 
-    /// Undoes [`Self::next_to_apply`] for `entries`, which follow `position`, because the store has
+    /// Undoes [`Self::mark_applied`] for `entries`, which follow `position`, because the store has
     /// not applied them.
     pub(crate) fn unapply_after(&mut self, position: Position, entries: Vec<Entry>) {
         debug_assert!(

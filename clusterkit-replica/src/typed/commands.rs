@@ -1,4 +1,4 @@
-//! Runs a batch of commands as one batch of the engine.
+//! Runs the commands of a turn as one turn of the engine, with a batch for each partition.
 //!
 //! The commands of a request that get applied are always a prefix of that request. Otherwise a
 //! retry could apply a refused command after a later command.
@@ -7,10 +7,13 @@ use std::num::NonZeroU64;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use clusterkit_http::calls::{CallMode, CallRefusal, CallRequest};
+use clusterkit_core::time::Instant;
+use clusterkit_http::calls::{CallMode, CallRefusal};
+use futures_util::future::join_all;
 
 use super::handler::{Command, Kind, Prepared, catching, refusal};
-use super::server::{Batch, Known};
+use super::server::{Known, Turn, into_batches};
+use crate::engine::turn::{Outcomes, WriteBatch};
 use crate::engine::writes::Outcome;
 use crate::error::Error;
 use crate::idempotency::IdempotencyKey;
@@ -33,56 +36,81 @@ fn split_origin(request_id: &[u8]) -> Option<(&[u8], u32, &[u8])> {
     Some((id, hash, parts.next()?))
 }
 
-impl Batch {
-    pub(super) async fn run_commands(self, requests: Vec<CallRequest>) {
+impl Turn {
+    pub(super) async fn run_commands(self, requests: Vec<Known>) {
+        let is_admitted = |known: &Known| {
+            self.engine.is_adopted(self.server.handler(known).state)
+                && self.command(known).is_adopted.load(Ordering::Relaxed)
+        };
+        if !self.engine.host().awaits_restore() && requests.iter().all(is_admitted) {
+            return self.write(requests, true).await;
+        }
+        // An admission may wait for other nodes, which must not delay the other partitions.
+        let batches = into_batches(requests).into_iter();
+        join_all(batches.map(|batch| self.write(batch, false))).await;
+    }
+
+    async fn write(&self, requests: Vec<Known>, are_admitted: bool) {
         let mut taken = Vec::with_capacity(requests.len());
         let mut ops = Vec::with_capacity(requests.len());
-        for known in requests
-            .into_iter()
-            .filter_map(|request| self.resolve(request, true))
-        {
+        for known in requests {
             let before = ops.len();
             let refused = self.prepare(&known, &mut ops).err();
-            if let Some(first) = ops.get(before)
-                && let Err(error) = self.admit(&known, first).await
+            if let Some(first) = ops.get(before).filter(|_| !are_admitted)
+                && let Err(error) = Box::pin(self.admit(&known, first)).await
             {
                 ops.truncate(before);
                 self.refuse(&known, &refusal(&error));
                 continue;
             }
-            let operations = ops.len() - before;
-            taken.push(Taken {
+            let request = Taken {
                 known,
-                operations,
+                operations: ops.len() - before,
                 refusal: refused,
-            });
+            };
+            if request.operations == 0 {
+                self.end(
+                    &[request],
+                    Ok(&mut std::iter::empty()),
+                    self.engine.host().now(),
+                );
+            } else {
+                taken.push(request);
+            }
         }
-        let written = if ops.is_empty() {
-            Ok(Vec::new())
-        } else {
-            self.engine
-                .write_all(self.partition, &ops, None, self.begun)
-                .await
-        };
-        let mut outcomes = match written {
-            Ok(outcomes) => outcomes.into_iter(),
+        let mut rest = &ops[..];
+        let mut groups = Vec::with_capacity(taken.len());
+        let mut batches = Vec::with_capacity(taken.len());
+        for group in taken.chunk_by(|taken, next| taken.known.shares_batch(&next.known)) {
+            let ops;
+            (ops, rest) = rest.split_at(group.iter().map(|taken| taken.operations).sum());
+            let partition = group[0].known.request.partition;
+            groups.push(group);
+            batches.push(WriteBatch { partition, ops });
+        }
+        let report =
+            |index: usize, outcomes: Outcomes<'_>, now| self.end(groups[index], outcomes, now);
+        self.engine
+            .write_turn(&batches, None, self.begun, &report)
+            .await;
+    }
+
+    /// Replies to the requests of a batch that has ended at `now`.
+    fn end(&self, requests: &[Taken], outcomes: Outcomes<'_>, now: Instant) {
+        let outcomes = match outcomes {
+            Ok(outcomes) => outcomes,
             Err(error) => {
                 let refusal = refusal(&error);
-                return taken
+                return requests
                     .iter()
                     .for_each(|taken| self.refuse(&taken.known, &refusal));
             }
         };
-        let ended = self.engine.host().now();
         let mut results = Vec::new();
-        for taken in taken {
+        for taken in requests {
             results.clear();
-            match self.collect(
-                &taken,
-                outcomes.by_ref().take(taken.operations),
-                &mut results,
-            ) {
-                Ok(()) => self.reply(&taken.known, &results, ended),
+            match self.collect(taken, (&mut *outcomes).take(taken.operations), &mut results) {
+                Ok(()) => self.reply(&taken.known, &results, now),
                 Err(refusal) => self.refuse(&taken.known, &refusal),
             }
         }
@@ -98,13 +126,14 @@ impl Batch {
     /// Adds the operations of a request to `ops`, and stops at the first command that is refused.
     fn prepare(&self, known: &Known, ops: &mut Vec<Encoded>) -> Result<(), CallRefusal> {
         let CallMode::Command(sequence) = known.request.mode else {
-            unreachable!("a batch has one mode");
+            unreachable!("a turn has one mode");
         };
+        let partition = known.request.partition;
         let handler = self.server.handler(known);
         let command = self.command(known);
         // The client id is made distinct for each partition: each partition has its own sequence
         // numbers, and a restore into another layout hands a partition the ids of other partitions.
-        let client = sequence.client.wrapping_add(self.partition.0.into());
+        let client = sequence.client.wrapping_add(partition.0.into());
         for (number, (request_id, input)) in (sequence.number..).zip(known.request.calls()) {
             let (request_id, sent, named) = match split_origin(request_id) {
                 Some((id, hash, caller)) => (id, Some(hash), caller),
@@ -122,7 +151,7 @@ impl Batch {
                 version,
                 is_delete,
                 input,
-            } = catching(400, || (command.prepare)(self.place(), input, sent))?;
+            } = catching(400, || (command.prepare)(self.place(known), input, sent))?;
             let encode = || {
                 self.engine.require_version(handler.state, version)?;
                 let dedup = match input {
@@ -130,7 +159,7 @@ impl Batch {
                     Some(input) => {
                         let key =
                             IdempotencyKey::parse("request id", request_id)?.of_caller(caller);
-                        Dedup::RequestId(key.id_in(&self.engine, self.partition), input)
+                        Dedup::RequestId(key.id_in(&self.engine, partition), input)
                     }
                 };
                 let is_atomic = self.engine.host().has_atomic_entries();
@@ -170,12 +199,10 @@ impl Batch {
         machine
             .divergence
             .name_call(machine.kind(handler.state, entry.record), handler.name);
-        let adopted = Box::pin(self.engine.adopt_operation(
-            is_adopted,
-            self.partition,
-            entry.encode(),
-        ))
-        .await;
+        let adopted = self
+            .engine
+            .adopt_operation(is_adopted, known.request.partition, entry.encode())
+            .await;
         let host = self.engine.host();
         host.conclude(host.attempt(self.begun), adopted.as_ref().err());
         adopted

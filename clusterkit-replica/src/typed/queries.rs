@@ -1,77 +1,106 @@
-//! Runs a batch of queries as one read of the engine, or as several while their answers wait to be
-//! sent.
+//! Runs the queries of a turn. Those that must wait, or whose store may block, become one read of
+//! the engine for each partition.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_http::calls::{CallRefusal, CallRequest};
+use clusterkit_http::calls::CallRefusal;
+use futures_util::future::join_all;
 
 use super::handler::{Kind, catching, refusal};
-use super::server::{Batch, Known};
+use super::server::{Known, Turn, into_batches};
 use crate::engine::reads::Fresh;
 
-impl Batch {
-    pub(super) async fn run_queries(self, requests: Vec<CallRequest>, max_age: Option<Duration>) {
-        let known = Vec::from_iter(
-            requests
-                .into_iter()
-                .filter_map(|request| self.resolve(request, false)),
+impl Turn {
+    pub(super) async fn run_queries(self, queries: Vec<Known>, max_age: Option<Duration>) {
+        let waiting = match max_age {
+            None => self.answer_at_once(queries),
+            Some(_) => queries,
+        };
+        if !waiting.is_empty() {
+            let batches = into_batches(waiting).into_iter();
+            join_all(batches.map(|batch| self.clone().run_batch(batch, max_age))).await;
+        }
+    }
+
+    /// Answers the queries that need not wait, and returns the others.
+    fn answer_at_once(&self, queries: Vec<Known>) -> Vec<Known> {
+        let mut room = self.replies.room();
+        let mut waiting = Vec::new();
+        let reads = queries
+            .into_iter()
+            .map(|known| (known.request.partition, known));
+        self.engine.read_turn(
+            reads,
+            self.begun,
+            |known| self.answer(known, &mut room),
+            |known, answered| match answered {
+                Some((answer, ended)) => self.reply(&known, &[answer], ended),
+                None => waiting.push(known),
+            },
         );
-        // A thread of the blocking pool may need both the batch and its requests.
+        waiting
+    }
+
+    /// Runs the queries of one partition as one read of the engine, or as several while their
+    /// answers wait to be sent.
+    async fn run_batch(self, known: Vec<Known>, max_age: Option<Duration>) {
+        let partition = known[0].request.partition;
+        // A thread of the blocking pool may need both the turn and its requests.
         let shared = Arc::new((self, known));
-        let (batch, known) = &*shared;
+        let (turn, known) = &*shared;
         let mut done = 0;
         let fresh = max_age.map_or(Fresh::Latest, Fresh::Within);
         while done < known.len() {
             let lent = Arc::clone(&shared);
-            let view = move || Ok(lent.0.answer(&lent.1[done..]));
-            let answers = match batch
-                .engine
-                .read_blocking(batch.partition, fresh, view)
-                .await
-            {
+            let view = move || Ok(lent.0.answer_all(&lent.1[done..]));
+            let answers = match turn.engine.read_blocking(partition, fresh, view).await {
                 Ok(answers) => answers,
                 Err(error) => {
                     let refusal = refusal(&error);
                     return known[done..]
                         .iter()
-                        .for_each(|known| batch.refuse(known, &refusal));
+                        .for_each(|known| turn.refuse(known, &refusal));
                 }
             };
-            let load = batch.place().node.load();
-            let ended = batch.engine.host().now();
+            let load = turn.engine.host().node().load();
+            let ended = turn.engine.host().now();
             load.add_batched(
-                batch.partition,
+                partition,
                 answers.len().saturating_sub(1),
                 max_age.is_some(),
             );
             for answer in answers {
-                batch.reply(&known[done], &[answer], ended);
+                turn.reply(&known[done], &[answer], ended);
                 done += 1;
             }
             if done < known.len() {
-                Box::pin(batch.replies.wait_for_room()).await;
+                Box::pin(turn.replies.wait_for_room()).await;
             }
         }
     }
 
     /// Runs `queries` in order, and stops when the connection has no room for more answers.
-    fn answer(&self, queries: &[Known]) -> Vec<Result<Bytes, CallRefusal>> {
-        let mut answers = Vec::with_capacity(queries.len());
+    fn answer_all(&self, queries: &[Known]) -> Vec<Result<Bytes, CallRefusal>> {
         let mut room = self.replies.room();
-        for known in queries {
-            if room == 0 {
-                break;
-            }
-            let Kind::Query(run) = &self.server.handler(known).kind else {
-                unreachable!("the request was resolved as a query");
-            };
-            let (_, input) = known.request.calls().next().unwrap_or_default();
-            let answer = catching(500, || run(self.place(), input));
-            room = room.saturating_sub(answer.as_ref().map_or(0, Bytes::len));
-            answers.push(answer);
+        let answers = queries
+            .iter()
+            .map_while(|known| self.answer(known, &mut room));
+        answers.collect()
+    }
+
+    /// Runs one query, unless there is no `room` for its answer.
+    fn answer(&self, known: &Known, room: &mut usize) -> Option<Result<Bytes, CallRefusal>> {
+        if *room == 0 {
+            return None;
         }
-        answers
+        let Kind::Query(run) = &self.server.handler(known).kind else {
+            unreachable!("the request was resolved as a query");
+        };
+        let (_, input) = known.request.calls().next().unwrap_or_default();
+        let answer = catching(500, || run(self.place(known), input));
+        *room = room.saturating_sub(answer.as_ref().map_or(0, Bytes::len));
+        Some(answer)
     }
 }

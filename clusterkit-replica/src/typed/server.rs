@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clusterkit::cluster::Instant;
 use clusterkit::error::{ConfigError, StartError};
-use clusterkit::id::PartitionId;
 use clusterkit::metrics::{Counters, DurationHistogram, Metric};
 use clusterkit_http::DurationSeries;
 use clusterkit_http::calls::{CallRefusal, CallReplies, CallRequest, NAME_MAX_BYTES};
@@ -23,11 +22,11 @@ pub(super) struct Server {
     errors: Counters,
 }
 
-/// The requests of one partition that run together.
-pub(super) struct Batch {
+/// What the requests of one turn share.
+#[derive(Clone)]
+pub(super) struct Turn {
     pub(super) engine: Arc<Engine>,
     pub(super) server: Arc<Server>,
-    pub(super) partition: PartitionId,
     pub(super) replies: CallReplies,
     pub(super) begun: Instant,
 }
@@ -38,6 +37,25 @@ pub(super) struct Known {
     handler: usize,
     /// The tracing span of the request, which ends with the reply.
     _span: Span,
+}
+
+impl Known {
+    /// Returns whether `next`, which follows this request, belongs to the same batch.
+    pub(super) fn shares_batch(&self, next: &Self) -> bool {
+        self.request.partition == next.request.partition
+    }
+}
+
+/// Splits `requests`, which are sorted by partition, into the batches of their partitions.
+pub(super) fn into_batches(requests: Vec<Known>) -> Vec<Vec<Known>> {
+    let mut batches: Vec<Vec<Known>> = Vec::new();
+    for known in requests {
+        match batches.last_mut() {
+            Some(batch) if batch[0].shares_batch(&known) => batch.push(known),
+            _ => batches.push(vec![known]),
+        }
+    }
+    batches
 }
 
 impl Server {
@@ -97,11 +115,11 @@ impl Server {
     }
 }
 
-impl Batch {
-    pub(super) fn place(&self) -> Place<'_> {
+impl Turn {
+    pub(super) fn place(&self, known: &Known) -> Place<'_> {
         Place {
             node: self.engine.host().node(),
-            partition: self.partition,
+            partition: known.request.partition,
         }
     }
 
@@ -113,7 +131,7 @@ impl Batch {
                 && matches!(handler.kind, Kind::Command(_)) == is_command
         });
         let Some(handler) = found else {
-            let node = self.place().node;
+            let node = self.engine.host().node();
             let kind = if is_command { "command" } else { "query" };
             let reason = format_args!(
                 "the build of {} has no {kind} `{}`",
@@ -143,7 +161,7 @@ impl Batch {
         self.replies.refuse(
             known.request.id,
             refusal,
-            self.place().node.topology().epoch(),
+            self.engine.host().node().topology().epoch(),
         );
     }
 

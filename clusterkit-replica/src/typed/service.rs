@@ -1,5 +1,5 @@
 //! [`Service`]: the entry point for the typed calls that arrive on the node's port. It passes each
-//! batch to `commands` or `queries`.
+//! turn to `commands` or `queries`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -20,7 +20,7 @@ use tracing::Instrument as _;
 
 use super::handler::{Handler, Kind};
 use super::json::UNREADABLE;
-use super::server::{Batch, Server};
+use super::server::{Server, Turn};
 use super::tunnel;
 use crate::engine::Engine;
 use crate::machine::halts::Cause;
@@ -171,6 +171,17 @@ impl Service {
     }
 }
 
+/// Refuses a request whose partition does not exist, or cannot be read by this build.
+fn check_partition(engine: &Engine, partition: PartitionId) -> Result<(), CallRefusal> {
+    let count = engine.partitions().count();
+    if partition.index() >= count {
+        let reason = format_args!("partition is `{partition}`, must be below {count}");
+        return Err(CallRefusal::new(400, reason));
+    }
+    unreadable_everywhere(engine, partition)
+        .map_or(Ok(()), |reason| Err(CallRefusal::new(UNREADABLE, reason)))
+}
+
 /// If no replica of `partition` can serve until an operator starts another build, returns the
 /// reason.
 fn unreadable_everywhere(engine: &Engine, partition: PartitionId) -> Option<String> {
@@ -194,41 +205,33 @@ impl CallService for Service {
     }
 
     fn run(&self, requests: Vec<CallRequest>, replies: CallReplies) -> BoxFuture<'static, ()> {
-        let refuse = |refusal: CallRefusal| {
-            requests
-                .iter()
-                .for_each(|request| replies.refuse(request.id, &refusal, Epoch::default()));
-            ready(()).boxed()
+        let refuse = |request: &CallRequest, refusal: CallRefusal| {
+            replies.refuse(request.id, &refusal, Epoch::default());
         };
-        let Some((
-            engine,
-            &CallRequest {
-                partition, mode, ..
-            },
-        )) = self.engine().zip(requests.first())
+        let Some((engine, mode)) = self.engine().zip(requests.first().map(|first| first.mode))
         else {
-            return refuse(CallRefusal::new(503, NOT_RUNNING));
+            for request in &requests {
+                refuse(request, CallRefusal::new(503, NOT_RUNNING));
+            }
+            return ready(()).boxed();
         };
-        let count = engine.partitions().count();
-        if partition.index() >= count {
-            return refuse(CallRefusal::new(
-                400,
-                format_args!("partition is `{partition}`, must be below {count}"),
-            ));
-        }
-        if let Some(reason) = unreadable_everywhere(&engine, partition) {
-            return refuse(CallRefusal::new(UNREADABLE, reason));
-        }
-        let batch = Batch {
+        let turn = Turn {
             begun: engine.host().now(),
             engine,
             server: Arc::clone(&self.0.server),
-            partition,
-            replies,
+            replies: replies.clone(),
         };
+        let is_command = matches!(mode, CallMode::Command(_));
+        let mut known = Vec::with_capacity(requests.len());
+        for request in requests {
+            match check_partition(&turn.engine, request.partition) {
+                Ok(()) => known.extend(turn.resolve(request, is_command)),
+                Err(refusal) => refuse(&request, refusal),
+            }
+        }
         match mode {
-            CallMode::Command(_) => batch.run_commands(requests).boxed(),
-            CallMode::Query(max_age) => batch.run_queries(requests, max_age).boxed(),
+            CallMode::Command(_) => turn.run_commands(known).boxed(),
+            CallMode::Query(max_age) => turn.run_queries(known, max_age).boxed(),
         }
     }
 

@@ -5,6 +5,7 @@
     reason = "helpers of tests are tests; clippy exempts only the test functions themselves"
 )]
 
+mod allocations;
 mod backup;
 mod callers;
 mod check;

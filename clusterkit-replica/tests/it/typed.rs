@@ -16,6 +16,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 
 use crate::faulty::{Gate, get, until};
 use crate::file_store::Files;
@@ -453,6 +454,48 @@ async fn a_slow_partition_and_large_answers_delay_no_other_call() {
     );
     gate.set_closed(false);
     waiting.await.unwrap();
+    cluster.shutdown().await;
+}
+
+/// The runtime has one thread, so that both commands arrive in one turn.
+#[tokio::test]
+async fn a_command_that_waits_delays_no_other_command_of_its_turn() {
+    let gate = Arc::<Gate>::default();
+    let entered = Arc::<Notify>::default();
+    let query = (Arc::clone(&gate), Arc::clone(&entered));
+    let cluster = cluster(1, move |_, options: Options| {
+        let (gate, entered) = query.clone();
+        async move {
+            let store = OnDisk::<Tally>::open(&options).await?;
+            let slow = move |_: &_, Slow(())| {
+                entered.notify_one();
+                gate.pass();
+            };
+            Replica::builder(options, store)
+                .calls(|calls| register(calls).query(slow))
+                .start()
+                .await
+        }
+    })
+    .await;
+    let client = connect(&cluster).await;
+    let slow = client.typed().partition(P);
+    let other = client.typed().partition(PartitionId(1));
+    assert_eq!(other.write(&Add(1)).await, Ok(1));
+    gate.set_closed(true);
+    let (read, written) = tokio::join!(slow.read(&Slow(())), async {
+        // From now on, the query keeps the store from applying a command of its partition.
+        entered.notified().await;
+        let mut waiting = Box::pin(slow.write(&Add(7)));
+        tokio::select! {
+            biased;
+            early = &mut waiting => panic!("{early:?}"),
+            sum = other.write(&Add(1)) => assert_eq!(sum, Ok(2)),
+        }
+        gate.set_closed(false);
+        waiting.await
+    });
+    assert_eq!((read, written), (Ok(()), Ok(7)));
     cluster.shutdown().await;
 }
 

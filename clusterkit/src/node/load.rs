@@ -158,16 +158,27 @@ impl<'a> Call<'a> {
     pub(super) fn succeed(mut self) {
         self.has_succeeded = true;
     }
-}
 
-impl Drop for Call<'_> {
-    fn drop(&mut self) {
-        if let Some((counters, begun_at)) = self.counters.zip(self.begun_at) {
-            let latency = self.node.clock.now().saturating_since(begun_at);
+    /// Ends the request at `now`, for a caller that has read the clock already.
+    pub(super) fn end(mut self, now: Instant, is_error: bool) {
+        self.has_succeeded = !is_error;
+        self.record(|| now);
+    }
+
+    fn record(&mut self, now: impl FnOnce() -> Instant) {
+        if let Some((counters, begun_at)) = self.counters.take().zip(self.begun_at) {
+            let latency = now().saturating_since(begun_at);
             self.node.balancer.meter.add_latency(latency);
             if !self.has_succeeded {
                 counters.errors.fetch_add(1, Relaxed);
             }
         }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        let clock = &self.node.clock;
+        self.record(|| clock.now());
     }
 }

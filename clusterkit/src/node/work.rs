@@ -77,7 +77,8 @@ impl ClusterKit {
     ) -> Result<T, GuardError> {
         let ownership = &self.inner.ownership;
         let begun_at = self.now();
-        let (token, running) = ownership.begin_work(partition).await?;
+        let begun = ownership.begin_work(partition).await;
+        let (token, running) = begun.map_err(GuardError::NotOwner)?;
         let call = Call::begin(
             &self.inner,
             running.as_ref().map(|_| partition),
@@ -144,7 +145,8 @@ impl ClusterKit {
         job: impl AsyncFnOnce(Owned) -> T,
     ) -> Result<T, GuardError> {
         let ownership = &self.inner.ownership;
-        let (token, running) = ownership.begin_work(partition).await?;
+        let begun = ownership.begin_work(partition).await;
+        let (token, running) = begun.map_err(GuardError::NotOwner)?;
         let call = Call::begin(&self.inner, running.as_ref().map(|_| partition), None);
         let owned = Owned::new(Arc::clone(ownership), token);
         let job = ownership.as_work(token, job(owned));

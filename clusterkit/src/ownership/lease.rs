@@ -26,6 +26,7 @@ use crate::config::options::Settings;
 use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
 use crate::member::raft::RaftHandle;
+use crate::ownership::proof::LeaseProof;
 use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::guards::Guards;
 use crate::rt::runtime::Runtimes;
@@ -213,6 +214,11 @@ impl OwnershipManager {
         &self,
         proof: impl Fn(&LeaseView, &ClusterState, Instant) -> Result<T, NoToken>,
     ) -> Result<T, NoToken> {
+        self.proof()?.check(proof)
+    }
+
+    /// Returns the current lease with the applied state, without taking a lock.
+    pub(crate) fn proof(&self) -> Result<LeaseProof, NoToken> {
         // An owner timestamps and expires data, so its clock must have been compared with those of
         // the other members.
         if self.is_down.load(Ordering::SeqCst)
@@ -232,19 +238,17 @@ impl OwnershipManager {
             {
                 continue;
             }
-            let member = member.as_ref().ok_or(NoToken::LeaseExpired)?;
-            planted!(CheckTokenBeforeRead =>
-                return proof(&member.lease, &view.state, self.last_contact()));
+            let lease = &member.as_ref().ok_or(NoToken::LeaseExpired)?.lease;
             // Read the clock last, because the lease must still be live after everything else was
             // read.
-            let now = self.lease_clock(&member.lease);
-            let proven = proof(&member.lease, &view.state, now)?;
-            let has_ended = self.has_ended.load(Ordering::SeqCst);
-            return if !has_ended {
-                Ok(proven)
-            } else {
-                Err(NoToken::LeaseExpired)
-            };
+            let now = self.lease_clock(lease);
+            planted!(CheckTokenBeforeRead => let now = self.last_contact());
+            return Ok(LeaseProof {
+                member,
+                view,
+                now,
+                has_ended: self.has_ended.load(Ordering::SeqCst),
+            });
         }
     }
 

@@ -8,6 +8,7 @@
 pub(crate) mod contact;
 pub(crate) mod isr;
 pub(crate) mod lease;
+pub(crate) mod proof;
 pub(crate) mod work;
 
 pub use clusterkit_core::lease::{NoToken, OwnershipToken};

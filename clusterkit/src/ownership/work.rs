@@ -11,7 +11,6 @@ use clusterkit_base::clock::Clock as _;
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::lease::{NoToken, OwnershipToken};
 
-use crate::error::GuardError;
 use crate::ownership::lease::OwnershipManager;
 use crate::rt::guards::Running;
 
@@ -104,7 +103,7 @@ impl OwnershipManager {
     }
 
     /// Returns the token of the work on `partition` whose code runs now.
-    fn outer(&self, partition: PartitionId) -> Option<OwnershipToken> {
+    pub(crate) fn outer(&self, partition: PartitionId) -> Option<OwnershipToken> {
         let (node, token) = OUTER.try_get().ok()?;
         if (node, token.partition()) == (self.number(), partition) {
             Some(token)
@@ -125,17 +124,15 @@ impl OwnershipManager {
     pub(crate) async fn begin_work(
         &self,
         partition: PartitionId,
-    ) -> Result<(OwnershipToken, Option<Running<'_>>), GuardError> {
+    ) -> Result<(OwnershipToken, Option<Running<'_>>), NoToken> {
         if let Some(outer) = self.outer(partition) {
             // If the lease expires in between, a guarded write may continue, and a job is dropped
             // before its next poll.
-            let token = self.await_renewal(&outer).await;
-            return Ok((token.map_err(GuardError::NotOwner)?, None));
+            return Ok((self.await_renewal(&outer).await?, None));
         }
         loop {
-            let token = self.await_ownership(partition).await;
-            let token = token.map_err(GuardError::NotOwner)?;
-            let running = self.guards.begin(&token).map_err(GuardError::NotOwner)?;
+            let token = self.await_ownership(partition).await?;
+            let running = self.guards.begin(&token)?;
             // The cluster waits for this work only from now on. A handover that began earlier has
             // not seen the work, so check again.
             let is_waited_for = self.raft.view().state.handover(partition).is_none();

@@ -1,5 +1,5 @@
-//! Serves a connection for typed calls: admits its requests, and passes those of each partition to
-//! the [`CallService`] together.
+//! Serves a connection for typed calls: admits its requests, and passes those that have arrived
+//! together to the [`CallService`], in turns.
 
 use std::future::{Ready, ready};
 use std::io;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use clusterkit_base::clock;
 use clusterkit_base::net::move_socket_here;
 use clusterkit_core::collections::SharedSort as _;
-use clusterkit_core::id::{Epoch, PartitionId};
+use clusterkit_core::id::Epoch;
 use futures_util::future::{BoxFuture, Join, join};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -33,8 +33,12 @@ use crate::server::usage::{InFlight, Usage};
 /// while it runs.
 const CALL_BYTES: usize = 256;
 
-/// Further requests are added to a batch as long as it is smaller than this.
+/// A turn takes further requests of the same partition as long as it is smaller than this.
 const BATCH_BYTES: usize = 512 << 10;
+
+/// A turn takes the requests of further partitions as long as it is smaller than this. The limit is
+/// low, because a turn holds its memory until its slowest partition has responded.
+const TURN_BYTES: usize = 12 << 10;
 
 /// The maximum total size of the requests, and of the unsent responses, on one connection. A small
 /// body budget lowers both limits.
@@ -51,8 +55,8 @@ pub(super) struct PendingCalls {
     pub(super) service: Arc<dyn CallService>,
 }
 
-/// A running batch. Its output includes the total size of its requests.
-type Batch = Join<BoxFuture<'static, ()>, Ready<usize>>;
+/// A running turn. Its output includes the total size of its requests.
+type Turn = Join<BoxFuture<'static, ()>, Ready<usize>>;
 
 struct Session<'a> {
     shared: &'a Shared,
@@ -63,14 +67,14 @@ struct Session<'a> {
     replies: CallReplies,
     /// The requests of the last read.
     arrived: Vec<CallRequest>,
-    /// The running batches, plus one dummy batch that never completes. Without the dummy, the set
+    /// The running turns, plus one dummy turn that never completes. Without the dummy, the set
     /// would reschedule its task whenever it has polled all of its futures, which wakes another
     /// thread.
-    running: FuturesUnordered<Batch>,
+    running: FuturesUnordered<Turn>,
     /// The total size of the requests in `arrived` and `running`.
     bytes: usize,
     share: Share<'a>,
-    /// Held while a batch runs, so that the connection is not evicted.
+    /// Held while a turn runs, so that the connection is not evicted.
     in_flight: Option<InFlight>,
     /// When the credentials were last checked. Only incoming requests trigger a new check.
     checked_at: Instant,
@@ -138,16 +142,35 @@ pub(super) async fn serve(
     timeout(SHUTDOWN_IDLE_TIMEOUT, refusing).await?
 }
 
-/// Requests with the same key can share a batch.
-fn batch_key(request: &CallRequest) -> (PartitionId, Option<Option<Duration>>) {
+/// Requests with the same kind can share a turn.
+fn kind(request: &CallRequest) -> Option<Option<Duration>> {
     match request.mode {
-        CallMode::Command(_) => (request.partition, None),
-        CallMode::Query(max_age) => (request.partition, Some(max_age)),
+        CallMode::Command(_) => None,
+        CallMode::Query(max_age) => Some(max_age),
     }
 }
 
 fn cost(request: &CallRequest) -> usize {
     request.size() + CALL_BYTES * request.count()
+}
+
+/// Returns how many of the sorted `requests` form the next turn, and their cost.
+fn next_turn(requests: &[CallRequest]) -> (usize, usize) {
+    let mut bytes = cost(&requests[0]);
+    let mut count = 1;
+    for [last, next] in requests.array_windows() {
+        let max_bytes = if last.partition == next.partition {
+            BATCH_BYTES
+        } else {
+            TURN_BYTES
+        };
+        if kind(last) != kind(next) || bytes + cost(next) > max_bytes {
+            break;
+        }
+        bytes += cost(next);
+        count += 1;
+    }
+    (count, bytes)
 }
 
 impl Session<'_> {
@@ -193,7 +216,7 @@ impl Session<'_> {
         if must_pong {
             self.replies.outbox.ping();
         }
-        self.start_batches();
+        self.start_turns();
         Ok(())
     }
 
@@ -234,7 +257,7 @@ impl Session<'_> {
         self.replies.refuse(id, refusal, Epoch::default());
     }
 
-    fn start_batches(&mut self) {
+    fn start_turns(&mut self) {
         if self.arrived.is_empty() {
             return self.release(0);
         }
@@ -243,18 +266,13 @@ impl Session<'_> {
             in_flight.begin();
             in_flight
         });
-        self.arrived.order_by_key(batch_key);
-        let mut arrived = self.arrived.drain(..).peekable();
-        while let Some(key) = arrived.peek().map(batch_key) {
-            let mut batch = Vec::new();
-            let mut bytes = 0;
-            while let Some(request) = arrived.next_if(|request| {
-                batch_key(request) == key && (bytes == 0 || bytes + cost(request) <= BATCH_BYTES)
-            }) {
-                bytes += cost(&request);
-                batch.push(request);
-            }
-            let running = self.service.run(batch, self.replies.clone());
+        self.arrived
+            .order_by_key(|request| (kind(request), request.partition));
+        let mut arrived = self.arrived.drain(..);
+        while !arrived.as_slice().is_empty() {
+            let (count, bytes) = next_turn(arrived.as_slice());
+            let turn = arrived.by_ref().take(count).collect();
+            let running = self.service.run(turn, self.replies.clone());
             self.running.push(join(running, ready(bytes)));
         }
     }

@@ -1,0 +1,110 @@
+//! Counts the allocations of calls. Three nodes and their client run on the thread of the test, so
+//! a count includes all of them.
+
+use std::hint::black_box;
+
+use allocation_counter::measure;
+use clusterkit::client::Client;
+use clusterkit::options::{Environment, Execution, Profile};
+use clusterkit::testing::{ApplicationCluster, TestCluster};
+use clusterkit_replica::typed::{TypedAnswer, TypedCommand, TypedQuery, answer};
+use clusterkit_replica::{InMemory, Options, PartitionId, Replica, State, Write};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use tokio::runtime::{Builder, Runtime};
+
+/// The number of concurrent calls. Each has a partition of its own.
+const CALLERS: u32 = 64;
+
+/// The allocations of one call. Lower them when a change saves some.
+const WRITE_MAX: u64 = 38;
+const READ_MAX: u64 = 9;
+
+#[derive(Serialize, Deserialize)]
+struct Add(u64);
+
+impl TypedCommand for Add {
+    const NAME: &str = "add";
+    type Answer = ();
+}
+
+#[derive(Serialize, Deserialize)]
+struct Read;
+
+impl TypedQuery for Read {
+    const NAME: &str = "read";
+    type Answer = u64;
+}
+
+/// A state that allocates nothing itself.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Sum(u64);
+
+impl State for Sum {
+    type Op = Add;
+    type Answer = TypedAnswer;
+
+    fn apply(&mut self, write: Write<Add>) -> TypedAnswer {
+        answer(write.op, |Add(amount)| self.0 += amount)
+    }
+}
+
+fn start(runtime: &Runtime) -> (ApplicationCluster<Replica<InMemory<Sum>>>, Client) {
+    let start = |_, options: Options| {
+        let mut environment = Environment::default();
+        environment.execution = Execution::Inline;
+        let options = options
+            .environment(environment)
+            .partitions(CALLERS)
+            .profile(Profile::Wan)
+            .check_every_write(false);
+        Replica::builder(options, InMemory::<Sum>::default())
+            .calls(|calls| calls.command(|add: Add| add).query(|sum, Read| sum.0))
+            .start_in_memory()
+    };
+    runtime.block_on(async {
+        let cluster = TestCluster::start_application(3, start).await.unwrap();
+        let client = Client::connect([cluster.node(1).address()]).await.unwrap();
+        (cluster, client)
+    })
+}
+
+/// Returns the allocations of one call. It takes the best of many rounds, because a heartbeat or a
+/// timer may add some to a round.
+fn allocations(runtime: &Runtime, call: impl AsyncFn(PartitionId)) -> u64 {
+    let round = |_| {
+        let calls =
+            FuturesUnordered::from_iter((0..CALLERS).map(|number| call(PartitionId(number))));
+        measure(|| runtime.block_on(calls.collect::<()>())).count_total
+    };
+    (0..50).map(round).min().unwrap().div_ceil(CALLERS.into())
+}
+
+#[test]
+fn calls_and_lookups_stay_within_their_allocations() {
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    let (cluster, client) = start(&runtime);
+    let write = allocations(&runtime, async |partition| {
+        let call = client.typed().partition(partition);
+        call.write(&Add(1)).await.unwrap();
+    });
+    let read = allocations(&runtime, async |partition| {
+        let call = client.typed().partition(partition);
+        assert_eq!(call.read(&Read).await, Ok(50));
+    });
+    assert!((1..=WRITE_MAX).contains(&write), "a write takes {write}");
+    assert!((1..=READ_MAX).contains(&read), "a read takes {read}");
+
+    let node = cluster.node(1);
+    let lookups = measure(|| {
+        for key in 0..=u8::MAX {
+            let found = node.locate(&[key]).unwrap();
+            assert_eq!(found.replicas().count(), 2);
+            black_box(node.is_primary(found.partition));
+            black_box(client.locate(&[key]).unwrap());
+        }
+    });
+    assert_eq!(lookups.count_total, 0);
+    runtime.block_on(cluster.shutdown());
+}
