@@ -17,8 +17,11 @@ use tokio::runtime::{Builder, Runtime};
 /// The number of concurrent calls. Each has a partition of its own.
 const CALLERS: u32 = 64;
 
+const WARM_UP_ROUNDS: u64 = 20;
+const COUNTED_ROUNDS: u64 = 4;
+
 /// The allocations of one call. Lower them when a change saves some.
-const WRITE_MAX: u64 = 38;
+const WRITE_MAX: u64 = 35;
 const READ_MAX: u64 = 9;
 
 #[derive(Serialize, Deserialize)]
@@ -70,15 +73,24 @@ fn start(runtime: &Runtime) -> (ApplicationCluster<Replica<InMemory<Sum>>>, Clie
     })
 }
 
-/// Returns the allocations of one call. It takes the best of many rounds, because a heartbeat or a
-/// timer may add some to a round.
+/// Returns the allocations of one call, in a round of concurrent calls.
 fn allocations(runtime: &Runtime, call: impl AsyncFn(PartitionId)) -> u64 {
     let round = |_| {
         let calls =
             FuturesUnordered::from_iter((0..CALLERS).map(|number| call(PartitionId(number))));
         measure(|| runtime.block_on(calls.collect::<()>())).count_total
     };
-    (0..50).map(round).min().unwrap().div_ceil(CALLERS.into())
+    (0..WARM_UP_ROUNDS).map(round).for_each(drop);
+    // Heartbeats and timers would add to the count on a slow machine, so the runtime's clock stops.
+    // A blocking task keeps it from advancing by itself.
+    let _context = runtime.enter();
+    let (_running, ended) = std::sync::mpsc::channel::<()>();
+    runtime.spawn_blocking(move || ended.recv());
+    tokio::time::pause();
+    // The first round still has the work of timers that were due, and some let a buffer grow.
+    let lowest = (0..COUNTED_ROUNDS).map(round).min();
+    tokio::time::resume();
+    lowest.unwrap().div_ceil(CALLERS.into())
 }
 
 #[test]
@@ -91,7 +103,7 @@ fn calls_and_lookups_stay_within_their_allocations() {
     });
     let read = allocations(&runtime, async |partition| {
         let call = client.typed().partition(partition);
-        assert_eq!(call.read(&Read).await, Ok(50));
+        assert_eq!(call.read(&Read).await, Ok(WARM_UP_ROUNDS + COUNTED_ROUNDS));
     });
     assert!((1..=WRITE_MAX).contains(&write), "a write takes {write}");
     assert!((1..=READ_MAX).contains(&read), "a read takes {read}");
