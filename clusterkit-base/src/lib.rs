@@ -17,6 +17,7 @@
 //! | `runtime` | Adds what a client needs: `clock`, `tasks`, `net` and `input` |
 //! | `node` | Adds `disk`, the traits of `storage`, `transport` and `engine`, and their conformance suites. Enables `runtime` |
 //! | `alpn-h2` | Says that the servers of this build speak HTTP/2, so that TLS offers it |
+//! | `latest` | Adds `latest`, a cell for lock-free reads |
 //! | `sizes` | Adds `input::bytes`, which parses sizes. Enables `runtime` |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -31,6 +32,8 @@ pub mod disk;
 pub mod engine;
 #[cfg(feature = "runtime")]
 pub mod input;
+#[cfg(feature = "latest")]
+pub mod latest;
 #[cfg(feature = "runtime")]
 pub mod net;
 #[cfg(feature = "node")]

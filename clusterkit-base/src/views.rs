@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use arc_swap::{ArcSwap, Guard};
 use clusterkit_core::control::{Leadership, View};
 use clusterkit_core::explain::PlanHistory;
 use clusterkit_core::hash::CustomHash;
@@ -17,6 +16,7 @@ use clusterkit_core::topology::Topology;
 use tokio::sync::watch;
 
 use crate::clock::Clock;
+use crate::latest::{Latest, Loaded};
 
 type Subjects = BTreeMap<Option<String>, watch::Sender<()>>;
 
@@ -27,10 +27,10 @@ pub struct ViewCell {
     this: AtomicU64,
     /// The current view, for lock-free reads. Invariant: it is never older than the view in
     /// `sender`.
-    newest: ArcSwap<View>,
+    newest: Latest<View>,
     /// The topology of `newest`, for lookups, whose results must not keep a whole state alive.
     /// Invariant: it is never older than that view.
-    topology: ArcSwap<Topology>,
+    topology: Latest<Topology>,
     sender: watch::Sender<Arc<View>>,
     /// The tasks that wait for a change of the cluster, grouped by the key of custom data that they
     /// also watch.
@@ -74,8 +74,8 @@ impl ViewCell {
         let view = Arc::new(view);
         Self {
             this: AtomicU64::new(this.0),
-            newest: ArcSwap::new(Arc::clone(&view)),
-            topology: ArcSwap::new(Arc::clone(&view.topology)),
+            newest: Latest::new(Arc::clone(&view)),
+            topology: Latest::new(Arc::clone(&view.topology)),
             sender: watch::Sender::new(view),
             subjects: Mutex::default(),
             wakes_all: AtomicBool::new(true),
@@ -94,7 +94,7 @@ impl ViewCell {
 
     /// Returns the current view for a short use, without changing its reference count.
     #[inline]
-    pub fn load(&self) -> Guard<Arc<View>> {
+    pub fn load(&self) -> Loaded<View> {
         self.newest.load()
     }
 
@@ -105,7 +105,7 @@ impl ViewCell {
 
     /// Returns the current topology, without changing its reference count.
     #[inline]
-    pub fn topology(&self) -> Guard<Arc<Topology>> {
+    pub fn topology(&self) -> Loaded<Topology> {
         self.topology.load()
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use arc_swap::Guard;
+use clusterkit_base::latest::Loaded;
 use clusterkit_core::node::Node;
 use clusterkit_core::topology::Topology;
 
@@ -14,7 +14,7 @@ use clusterkit_core::topology::Topology;
 /// A lookup creates it without changing a shared reference count, so threads that look up keys do
 /// not slow each other down.
 pub struct NodeRef {
-    topology: Guard<Arc<Topology>>,
+    topology: Loaded<Topology>,
     /// The index of the node in [`Topology::nodes`].
     index: usize,
 }
@@ -23,7 +23,7 @@ impl NodeRef {
     #[doc(hidden)] // for the node's lookups
     #[inline]
     #[must_use]
-    pub fn new(topology: Guard<Arc<Topology>>, index: usize) -> Self {
+    pub fn new(topology: Loaded<Topology>, index: usize) -> Self {
         debug_assert!(index < topology.nodes().len(), "the node is no member");
         Self { topology, index }
     }
@@ -52,7 +52,7 @@ impl Deref for NodeRef {
 
 impl Clone for NodeRef {
     fn clone(&self) -> Self {
-        Self::new(Guard::from_inner(Arc::clone(&self.topology)), self.index)
+        Self::new(Loaded::from(Arc::clone(&self.topology)), self.index)
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
+use clusterkit_base::latest::{Latest, Loaded};
 use clusterkit_core::hash::CustomHash;
 use clusterkit_core::id::Epoch;
 use clusterkit_core::topology::Topology;
@@ -22,7 +22,7 @@ use crate::{SourceError, TopologySource};
 const STAGGER: Duration = Duration::from_millis(100);
 
 pub(crate) struct Shared {
-    topology: ArcSwap<Topology>,
+    topology: Latest<Topology>,
     /// Incremented with every published topology. Its lock also serializes the publishers.
     published: watch::Sender<u64>,
     source: Arc<dyn TopologySource>,
@@ -59,7 +59,7 @@ impl Shared {
         seeds: Vec<String>,
     ) -> Self {
         Self {
-            topology: ArcSwap::new(topology),
+            topology: Latest::new(topology),
             published: watch::Sender::new(0),
             source,
             seeds,
@@ -74,7 +74,7 @@ impl Shared {
 
     /// Like [`Self::topology`], but cheaper if the result is held only briefly.
     #[inline]
-    pub(crate) fn current(&self) -> arc_swap::Guard<Arc<Topology>> {
+    pub(crate) fn current(&self) -> Loaded<Topology> {
         self.topology.load()
     }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use arc_swap::Guard;
+use clusterkit_base::latest::Loaded;
 use clusterkit_core::id::{Epoch, NodeId, PartitionId, RaftId};
 use clusterkit_core::node::Node;
 use clusterkit_core::topology::Topology;
@@ -61,7 +61,7 @@ impl Target {
     ) -> Option<Self> {
         let by_id = |node: &Arc<Node>| node.raft_id;
         let index = topology.nodes().binary_search_by_key(&member, by_id).ok()?;
-        let node = NodeRef::new(Guard::from_inner(Arc::clone(topology)), index);
+        let node = NodeRef::new(Loaded::from(Arc::clone(topology)), index);
         Some(Self::new(node, partition, role))
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use arc_swap::Guard;
+use clusterkit_base::latest::Loaded;
 use clusterkit_core::control::View;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::lease::{LeaseView, NoToken, OwnershipToken};
@@ -16,7 +17,7 @@ use clusterkit_core::time::Instant;
 #[derive(Debug)]
 pub struct LeaseProof {
     pub(super) member: Guard<Option<Arc<MemberView>>>,
-    pub(super) view: Guard<Arc<View>>,
+    pub(super) view: Loaded<View>,
     /// The time against which the lease is checked.
     pub(super) now: Instant,
     /// Whether this process had ended its lease, which `member` may not show.
