@@ -54,8 +54,6 @@
 pub mod api;
 pub mod calls;
 pub mod client;
-#[cfg(feature = "server")]
-mod durations;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 pub mod headers;
@@ -66,8 +64,6 @@ pub mod limit;
 #[cfg(feature = "server")]
 mod link;
 mod method;
-#[cfg(feature = "server")]
-pub mod metrics;
 pub mod query;
 #[cfg(feature = "server")]
 pub mod server;
@@ -79,6 +75,4 @@ pub mod transport;
 #[cfg(feature = "server")]
 mod wire;
 
-#[cfg(feature = "server")]
-pub use durations::{DurationHistogram, DurationSeries};
 pub use method::Method;

@@ -9,8 +9,6 @@ use std::time::Duration;
 use clusterkit_base::clock;
 use tokio::time::Instant;
 
-use crate::metrics::{Counters, Metric};
-
 /// The shortest time between two warnings about one limit.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -69,20 +67,12 @@ impl ProcessLimit {
         is_reached
     }
 
-    /// Returns the counter of the refusals at each limit.
-    #[must_use]
-    pub fn metric() -> Metric {
-        let counters = Counters::new(
-            "limit_reached",
-            "Times that clients have reached a limit of this process",
-        );
-        for limit in Self::ALL {
-            counters.add(
-                &[("limit", limit.0)],
-                reached().entry(limit).or_default().count,
-            );
-        }
-        Metric::Counters(counters)
+    /// Returns the name of each limit, with the number of refusals at it.
+    pub fn refusals() -> impl Iterator<Item = (&'static str, u64)> {
+        let count = |limit: Self| reached().entry(limit).or_default().count;
+        Self::ALL
+            .into_iter()
+            .map(move |limit| (limit.0, count(limit)))
     }
 }
 

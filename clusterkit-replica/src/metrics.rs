@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use clusterkit::cluster::Instant;
 use clusterkit::id::NodeId;
+use clusterkit::internal::DurationSeries;
 use clusterkit::metrics::{Counters, DurationHistogram, Gauges, Metric};
-use clusterkit_http::DurationSeries;
 
 use crate::error::Error;
 use crate::machine::{DEFAULT, Machine};

@@ -222,10 +222,10 @@ pub mod metrics {
     //! never uses for its own metrics, and use only ASCII letters, digits and `_`.
 
     pub use clusterkit_core::control::ControlStats;
-    pub use clusterkit_http::DurationHistogram;
-    pub use clusterkit_http::metrics::{Counters, Gauges, Metric};
 
     pub use crate::node::NodeMetrics;
+    pub use crate::telemetry::durations::DurationHistogram;
+    pub use crate::telemetry::families::{Counters, Gauges, Metric};
 }
 
 pub mod transport {
@@ -251,7 +251,12 @@ pub mod transport {
 #[doc(hidden)]
 pub mod internal {
     pub use clusterkit_base::input::{shell_word, switch};
+    pub use clusterkit_core::notice::{Impact, Notice};
     pub use clusterkit_core::platform::DesiredSize;
+    pub use clusterkit_http::api::Problem;
+    pub use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
+    pub use clusterkit_http::api::v1::StatusDocument;
+    pub use clusterkit_http::api::verify::Comparison;
     pub use clusterkit_http::limit::ProcessLimit;
     #[cfg(feature = "tower")]
     pub use clusterkit_http::tower::{is_grpc, rules};
@@ -263,9 +268,7 @@ pub mod internal {
     pub use crate::node::requests::{Attempt, WaitPermit};
     pub use crate::node::turn::Work;
     pub use crate::ownership::proof::LeaseProof;
-    pub use clusterkit_core::notice::{Impact, Notice};
-    pub use clusterkit_http::api::objects::{ALARMS_PAUSED_KEY, OPERATOR_PATH};
-    pub use clusterkit_http::api::v1::StatusDocument;
+    pub use crate::telemetry::durations::DurationSeries;
 }
 
 pub use clusterkit_base::net;

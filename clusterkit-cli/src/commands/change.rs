@@ -558,8 +558,7 @@ pub(crate) async fn pause(
     work: &str,
     reason: String,
 ) -> Result<Answer, Failure> {
-    let mut body = PauseRequest::default();
-    body.reason = reason;
+    let body = PauseRequest { reason };
     let path = format!("/v1/pauses/{work}");
     let text = format!("{work} is paused");
     done(cluster, Method::Put, &path, Some(&body), &text).await?;

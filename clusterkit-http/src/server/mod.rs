@@ -20,6 +20,7 @@ mod slots;
 mod stall;
 #[cfg(feature = "tower")]
 pub(crate) mod tunnel;
+mod until;
 mod usage;
 
 #[cfg(feature = "tower")]

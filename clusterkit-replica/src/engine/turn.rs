@@ -320,7 +320,8 @@ impl<'a> Turn<'a> {
     }
 
     /// Ends the operation in a slot, unless it has ended already.
-    fn answer(&mut self, (slot, answer): Arrival) {
+    fn answer(&mut self, arrival: Arrival) {
+        let (slot, answer) = arrival;
         let (Slot::Appended(position) | Slot::Repeated(position)) = self.slots[slot] else {
             return;
         };

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use clusterkit::cluster::Instant;
 use clusterkit::error::{ConfigError, StartError};
+use clusterkit::internal::DurationSeries;
 use clusterkit::metrics::{Counters, DurationHistogram, Metric};
-use clusterkit_http::DurationSeries;
 use clusterkit_http::calls::{CallRefusal, CallReplies, CallRequest, NAME_MAX_BYTES};
 use tracing::Span;
 

@@ -8,14 +8,6 @@ use clusterkit_base::input;
 use clusterkit_core::command::BY_MAX_BYTES;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::security::{Permission, Principal, Proof};
-use futures_util::FutureExt as _;
-
-use super::endpoint::Endpoint;
-use super::permissions::{READ, Requirement};
-use super::{Authenticator, ClusterApi, RouteResult, params};
-use crate::node::inner::Inner;
-use crate::security::access::Access;
-use crate::security::ca::Overlap;
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{
     CreatedToken, RotationDocument, RotationRequest, TokenRequest, TokensDocument,
@@ -24,34 +16,44 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::headers::{CALLER, FROM, OPERATOR};
 use clusterkit_http::query::escape;
 use clusterkit_http::server::{Handler, Request, Response};
+use futures_util::FutureExt as _;
+
+use super::endpoint::Endpoint;
+use super::permissions::{READ, Requirement};
+use super::{Authenticator, ClusterApi, RouteResult, params};
+use crate::node::inner::Inner;
+use crate::security::access::Access;
+use crate::security::ca::Overlap;
 
 /// How often the token of a request to the application is checked again while the request lasts.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const REVOKED: &str = "the credentials of this request are no longer valid";
 
-/// Authenticates the request with this head.
-pub(super) fn authenticate(node: &Inner, head: &Request) -> Access {
-    let Some(credentials) = &node.security.credentials else {
-        return Access::Open;
-    };
-    let reception = &node.settings.reception;
-    match credentials.access(head) {
-        Access::Plain { .. } => Access::Plain {
-            may_read: reception.plain_reads,
-        },
-        Access::Anonymous { .. } => Access::Anonymous {
-            may_read: reception.open_reads,
-        },
-        // A node needs Raft messages from a member that it does not know yet only while it
-        // hears from no leader.
-        Access::Known(Principal::Newer(member)) if node.ownership.has_lease() => {
-            let text = format!("this node has a leader, and does not know member {member}");
-            Access::Later(text)
+impl Inner {
+    /// Authenticates the request with this head.
+    pub(super) fn access_of(&self, head: &Request) -> Access {
+        let Some(credentials) = &self.security.credentials else {
+            return Access::Open;
+        };
+        let reception = &self.settings.reception;
+        match credentials.access(head) {
+            Access::Plain { .. } => Access::Plain {
+                may_read: reception.plain_reads,
+            },
+            Access::Anonymous { .. } => Access::Anonymous {
+                may_read: reception.open_reads,
+            },
+            // A node needs Raft messages from a member that it does not know yet only while it
+            // hears from no leader.
+            Access::Known(Principal::Newer(member)) if self.ownership.has_lease() => {
+                let text = format!("this node has a leader, and does not know member {member}");
+                Access::Later(text)
+            }
+            // A node with a lease already knows the newest tokens, so a later retry would not help.
+            Access::Later(reason) if self.ownership.has_lease() => Access::Unauthenticated(reason),
+            access => access,
         }
-        // A node with a lease already knows the newest tokens, so a later retry would not help.
-        Access::Later(reason) if node.ownership.has_lease() => Access::Unauthenticated(reason),
-        access => access,
     }
 }
 

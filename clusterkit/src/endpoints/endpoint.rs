@@ -4,14 +4,14 @@ use clusterkit_base::input;
 use clusterkit_base::transport::RpcKind;
 use clusterkit_core::id::{NodeId, PartitionId};
 use clusterkit_core::pause::Work;
-use percent_encoding::percent_decode_str;
-
-use super::dashboard::File;
 use clusterkit_http::Method;
 use clusterkit_http::api::Problem;
 #[cfg(feature = "grpc")]
 use clusterkit_http::grpc::method::Rpc;
 use clusterkit_http::transport::PEER_PATH;
+use percent_encoding::percent_decode_str;
+
+use super::dashboard::File;
 
 /// An endpoint, with the values from its path.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,11 +1,11 @@
 //! The formats of `GET /metrics`, and the content negotiation that chooses among them. The module
 //! `metrics` collects the values.
 
+use clusterkit_http::server::{Request, Response};
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
 
 use super::params::quality;
-use clusterkit_http::server::{Request, Response};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Exposition {

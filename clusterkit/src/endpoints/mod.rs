@@ -11,8 +11,6 @@ mod endpoint;
 mod exposition;
 mod handlers;
 mod node_metrics;
-#[cfg(test)]
-mod openapi;
 mod origin;
 mod params;
 mod permissions;
@@ -38,24 +36,23 @@ use clusterkit_core::coordinator::fair_shares;
 use clusterkit_core::id::{Epoch, LogIndex, NodeId, RaftId};
 use clusterkit_core::placement::NodeShare;
 use clusterkit_core::text::canonical_name;
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
-use tracing::{Instrument as _, Span};
-
 use clusterkit_http::api::objects::OPERATOR_PATH;
 use clusterkit_http::api::{LeaderHint, Problem, ProblemCode};
 #[cfg(feature = "grpc")]
 use clusterkit_http::grpc::{codec, method::Rpc, response};
 use clusterkit_http::server::{EXEMPT_BODY_BYTES, Handler, Request, Response};
 use clusterkit_http::transport::{self, PEER_PATH, PeerIdentity, is_peer_path};
-use clusterkit_http::{DurationHistogram, Method, headers};
+use clusterkit_http::{Method, headers};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+use tracing::{Instrument as _, Span};
 
 use self::endpoint::Endpoint;
-use self::handlers::health;
 use self::permissions::Requirement;
 use self::rendered::Rendered;
 use crate::node::inner::Inner;
 use crate::security::access::Access;
+use crate::telemetry::durations::DurationHistogram;
 
 /// The bucket bounds for request latency, in seconds.
 const REQUEST_BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0];
@@ -170,7 +167,7 @@ impl ClusterApi {
             node: Arc::clone(node),
             port,
             peers,
-            authenticate: Arc::new(move |head| access::authenticate(&authenticating, head)),
+            authenticate: Arc::new(move |head| authenticating.access_of(head)),
             watchers: Arc::new(Semaphore::new(limits.watchers)),
             limits,
             requests: AtomicU64::new(0),
@@ -289,7 +286,7 @@ impl ClusterApi {
             self.refuse_in_second_cluster()?;
         }
         match endpoint {
-            Endpoint::Health => Ok(health::health()),
+            Endpoint::Health => Ok(Self::health()),
             Endpoint::Ready => self.ready(request),
             Endpoint::HealthDetailed => Ok(self.health_detailed()),
             Endpoint::Metrics => Ok(self.metrics(request)),

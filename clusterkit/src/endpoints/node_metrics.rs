@@ -101,7 +101,8 @@ pub(super) fn register(node: &Inner, registry: &mut Registry) {
         gauge(
             registry,
             "certificate_ends_timestamp_seconds",
-            "When the first of the certificates that this node serves expires, unless it is renewed",
+            "When the first of the certificates that this node serves expires, unless it is \
+             renewed",
             at.0 / 1_000,
         );
     }

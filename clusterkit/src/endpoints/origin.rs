@@ -6,10 +6,11 @@
 
 use std::net::IpAddr;
 
-use super::{ClusterApi, Port, is_peer_path};
 use clusterkit_http::Method;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::server::{Request, host};
+
+use super::{ClusterApi, Port, is_peer_path};
 
 impl ClusterApi {
     pub(super) fn check_guard(&self, head: &Request) -> Result<(), Problem> {

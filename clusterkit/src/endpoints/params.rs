@@ -7,11 +7,10 @@ use std::str::FromStr;
 use clusterkit_base::input;
 use clusterkit_core::id::Epoch;
 use clusterkit_core::planted;
-use serde::de::DeserializeOwned;
-
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::query::escape_bytes;
 use clusterkit_http::server::{Request, Response};
+use serde::de::DeserializeOwned;
 
 /// Rejects unknown parameters. Otherwise a misspelt `dry_run` would apply the change.
 pub(super) fn check(request: &Request, known: &[&str]) -> Result<(), Problem> {

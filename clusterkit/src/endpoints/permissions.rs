@@ -3,11 +3,11 @@
 
 use clusterkit_base::transport::RpcKind;
 use clusterkit_core::security::{Permission, Principal};
-
-use super::endpoint::Endpoint;
 use clusterkit_http::Method;
 #[cfg(feature = "grpc")]
 use clusterkit_http::grpc::method::Rpc;
+
+use super::endpoint::Endpoint;
 
 /// What a request requires of its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,14 +7,13 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 use clusterkit_core::id::{ClusterId, Epoch};
 use clusterkit_core::topology::Topology;
-use serde::Serialize;
-
 use clusterkit_http::api::{TopologyDelta, TopologyDocument};
 #[cfg(feature = "grpc")]
 use clusterkit_http::grpc::{
     codec,
     proto::{WatchResponse, watch_response::Update},
 };
+use serde::Serialize;
 
 /// Keeps the last serialization of each kind of document.
 #[derive(Default)]

@@ -32,7 +32,6 @@ use clusterkit_core::lease::{NoToken, OwnershipToken};
 use clusterkit_core::node::Node;
 use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_core::topology::{LookupError, Topology};
-use clusterkit_http::metrics::Metric;
 use clusterkit_http::server::RunningServer;
 use clusterkit_tls::Token;
 use futures_util::future::{BoxFuture, Shared};
@@ -42,6 +41,7 @@ use crate::hooks::{EventStream, HookStats};
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
 use crate::rt::runtime::OwnRuntime;
+use crate::telemetry::families::Metric;
 
 /// A running node of a cluster. Clones share it; call [`shutdown`](Self::shutdown) to stop it.
 ///

@@ -5,8 +5,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use clusterkit_http::metrics::{Counters, Gauges, Metric};
-
+use crate::telemetry::families::{Counters, Gauges, Metric};
 use crate::telemetry::meter::Meter;
 
 /// What this node has found and done as the leader.

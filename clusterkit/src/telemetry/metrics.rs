@@ -10,10 +10,10 @@ use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
-use clusterkit_http::DurationHistogram;
-use clusterkit_http::metrics::Metric;
 use non_structural_derive::non_structural_derive;
 
+use crate::telemetry::durations::DurationHistogram;
+use crate::telemetry::families::Metric;
 use crate::telemetry::load::LoadMetrics;
 
 const COMMIT_BOUNDS: &[f64] = &[0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0];

@@ -1,5 +1,7 @@
 //! Metrics and log lines of a node.
 
+pub(crate) mod durations;
+pub(crate) mod families;
 pub(crate) mod findings;
 pub(crate) mod load;
 pub(crate) mod logging;

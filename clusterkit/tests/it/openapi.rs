@@ -1,4 +1,4 @@
-//! Real responses match `docs/openapi.json`, which `src/endpoints/openapi.rs` writes.
+//! Real responses match `docs/openapi.json`, which `src/endpoints/tests/openapi.rs` writes.
 
 use std::collections::BTreeSet;
 

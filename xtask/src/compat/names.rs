@@ -37,7 +37,7 @@ const PROGRAMS: [(&str, &str, &str); 3] = [
 /// crates use axum's `route`.
 const ENDPOINT_TABLES: [&str; 4] = [
     "endpoints/endpoint.rs",
-    "endpoints/openapi.rs",
+    "endpoints/tests/openapi.rs",
     "routes/endpoint.rs",
     "routes/openapi.rs",
 ];

@@ -11,8 +11,6 @@ use clusterkit_core::command::Applied;
 use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 use clusterkit_core::intent::{Intent, RESTART_TTL_MAX, RESTART_TTL_MIN};
 use clusterkit_core::node::Node;
-
-use crate::endpoints::{ClusterApi, Formed, RouteResult, Shares, params};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{
     ChangedDocument, IntentDocument, NodeDetailDocument, NodeListDocument, RecoveryDocument,
@@ -20,6 +18,8 @@ use clusterkit_http::api::v1::{
 };
 use clusterkit_http::api::{MemberDocument, Problem, ProblemCode};
 use clusterkit_http::server::{Request, Response};
+
+use crate::endpoints::{ClusterApi, Formed, RouteResult, Shares, params};
 
 impl ClusterApi {
     /// `GET /v1/nodes`.

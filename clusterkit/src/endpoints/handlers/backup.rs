@@ -7,9 +7,6 @@ use std::sync::Arc;
 use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::control::View;
 use clusterkit_core::id::{Epoch, PartitionId};
-
-use crate::config::snapshots::Snapshots;
-use crate::endpoints::{ClusterApi, RouteResult, params};
 use clusterkit_http::Method;
 use clusterkit_http::api::backup::{
     FORMAT, ManifestDocument, PartitionContentDocument, UploadDocument, encode_custom_data,
@@ -18,6 +15,9 @@ use clusterkit_http::api::compat::HashConfigDocument;
 use clusterkit_http::api::verify::VerifyDocument;
 use clusterkit_http::api::{Problem, ProblemCode, rfc3339};
 use clusterkit_http::server::{Request, Response};
+
+use crate::config::snapshots::Snapshots;
+use crate::endpoints::{ClusterApi, RouteResult, params};
 
 impl ClusterApi {
     /// `GET /v1/backup`.

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::id::PartitionId;
-
-use crate::endpoints::{ClusterApi, RouteResult, params};
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::calls::{CallService, JsonCall};
 use clusterkit_http::headers;
 use clusterkit_http::server::{Request, Response};
+
+use crate::endpoints::{ClusterApi, RouteResult, params};
 
 impl ClusterApi {
     /// Returns the service that runs the typed calls that `head` asks for.

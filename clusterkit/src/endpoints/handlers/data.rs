@@ -13,14 +13,14 @@ use clusterkit_core::config::{DATA_KEY_MAX_BYTES, DATA_KEYS_MAX};
 use clusterkit_core::control::View;
 use clusterkit_core::id::LogIndex;
 use clusterkit_core::state::DataEntry;
-
-use crate::endpoints::endpoint::Endpoint;
-use crate::endpoints::{ClusterApi, RouteResult, params};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{ChangedDocument, DataKeyDocument, DataListDocument};
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::headers;
 use clusterkit_http::server::{Request, Response};
+
+use crate::endpoints::endpoint::Endpoint;
+use crate::endpoints::{ClusterApi, RouteResult, params};
 
 /// The default number of keys on a page.
 pub(crate) const PAGE_DEFAULT: usize = 100;

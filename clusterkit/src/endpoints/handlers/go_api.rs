@@ -7,9 +7,6 @@ use clusterkit_core::collections::CollectTree as _;
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::node::Node;
 use clusterkit_core::topology::Topology;
-
-use crate::endpoints::params::{self, etag, none_match, not_modified};
-use crate::endpoints::{ClusterApi, RouteResult};
 use clusterkit_http::api::compat::{
     ClusterBody, ClusterConfigDocument, ClusterDocument, ConsensusStatsDocument,
     HashConfigDocument, KeyDocument, LeaderDocument, NodeDocument, NodesDocument,
@@ -17,6 +14,9 @@ use clusterkit_http::api::compat::{
 };
 use clusterkit_http::api::{Problem, ProblemCode, rfc3339};
 use clusterkit_http::server::{Request, Response};
+
+use crate::endpoints::params::{self, etag, none_match, not_modified};
+use crate::endpoints::{ClusterApi, RouteResult};
 
 /// Largest and default number of nodes on a page.
 const NODES_PAGE_MAX: usize = 1_000;

@@ -8,6 +8,13 @@ use bytes::Bytes;
 use clusterkit_core::command::Expected;
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::id::{Epoch, LogIndex};
+use clusterkit_http::api::v1::LocateDocument;
+use clusterkit_http::api::{Problem, ProblemCode};
+use clusterkit_http::grpc::method::{CLUSTER_SERVICE, Rpc};
+use clusterkit_http::grpc::proto::locate_request::Target;
+use clusterkit_http::grpc::{codec, proto, reflection, response};
+use clusterkit_http::server::{Request, Response};
+use clusterkit_http::transport;
 use futures_util::stream;
 use prost::Message;
 use tokio::time::sleep;
@@ -20,13 +27,6 @@ use super::watch::Update;
 use crate::endpoints::rendered::Encoding;
 use crate::endpoints::{ClusterApi, HEALTH_WATCHERS_MAX, RouteResult, params};
 use crate::node::inner::Inner;
-use clusterkit_http::api::v1::LocateDocument;
-use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::grpc::method::{CLUSTER_SERVICE, Rpc};
-use clusterkit_http::grpc::proto::locate_request::Target;
-use clusterkit_http::grpc::{codec, proto, reflection, response};
-use clusterkit_http::server::{Request, Response};
-use clusterkit_http::transport;
 
 /// How often a health watch checks the readiness of the node.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -1,22 +1,23 @@
 //! `GET /health`, `/ready` and `/health/detailed`: what probes and load balancers read.
 
-use crate::endpoints::{ClusterApi, RouteResult, params};
 use clusterkit_http::api::compat::{DetailedHealthDocument, HealthDocument, ReadyDocument};
 use clusterkit_http::api::v1::{PausesDocument, UnhealthyDocument};
 use clusterkit_http::api::{go_duration, rfc3339};
 use clusterkit_http::server::{Request, Response};
 
-pub(crate) fn health() -> Response {
-    Response::json(
-        200,
-        &HealthDocument {
-            success: true,
-            message: String::from("healthy"),
-        },
-    )
-}
+use crate::endpoints::{ClusterApi, RouteResult, params};
 
 impl ClusterApi {
+    pub(crate) fn health() -> Response {
+        Response::json(
+            200,
+            &HealthDocument {
+                success: true,
+                message: String::from("healthy"),
+            },
+        )
+    }
+
     pub(crate) fn ready(&self, request: &Request) -> RouteResult {
         let synced = params::flag(request, "synced")?;
         let view = self.node.served_control().map(|control| control.view());

@@ -7,14 +7,14 @@ use clusterkit_core::config::PARTITIONS_MAX;
 use clusterkit_core::id::{LogIndex, NodeId, RaftId};
 use clusterkit_core::load::rules::manual_step;
 use clusterkit_core::state::ClusterState;
-
-use super::placement::requested_partition;
-use crate::endpoints::{ClusterApi, RouteResult, params};
-use crate::planning::balancer::LoadBalancer;
 use clusterkit_http::Method;
 use clusterkit_http::api::Problem;
 use clusterkit_http::api::load::BalancingRequest;
 use clusterkit_http::server::{Request, Response};
+
+use super::placement::requested_partition;
+use crate::endpoints::{ClusterApi, RouteResult, params};
+use crate::planning::balancer::LoadBalancer;
 
 /// The number of partitions in `GET /v1/load`, unless the request sets another limit.
 const PARTITIONS_SHOWN: usize = 1_000;

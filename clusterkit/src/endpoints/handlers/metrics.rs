@@ -13,6 +13,11 @@ use clusterkit_core::pause::Work;
 use clusterkit_core::status::Verdict;
 use clusterkit_core::status::codes::CODES;
 use clusterkit_core::time::UnixMillis;
+use clusterkit_http::api::compat::MetricsDocument;
+use clusterkit_http::api::rfc3339;
+use clusterkit_http::api::v1::StatusDocument;
+use clusterkit_http::limit::ProcessLimit;
+use clusterkit_http::server::{Request, Response};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
@@ -23,11 +28,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::endpoints::exposition::Exposition;
 use crate::endpoints::{ClusterApi, node_metrics};
-use clusterkit_http::api::compat::MetricsDocument;
-use clusterkit_http::api::rfc3339;
-use clusterkit_http::api::v1::StatusDocument;
-use clusterkit_http::limit::ProcessLimit;
-use clusterkit_http::server::{Request, Response};
+use crate::telemetry::families::{Counters, Metric};
 
 /// All statuses of a node. Each one is always reported, so that its series exists even if the count
 /// is zero.
@@ -104,7 +105,7 @@ impl ClusterApi {
             self.node.last_sync().value(),
         );
         node_metrics::register(&self.node, &mut registry);
-        ProcessLimit::metric().register(&mut registry);
+        limits_reached().register(&mut registry);
         self.durations.register(&mut registry);
         for durations in self.node.measured.durations() {
             durations.register(&mut registry);
@@ -398,6 +399,16 @@ impl EncodeMetric for Untyped {
     fn metric_type(&self) -> MetricType {
         MetricType::Unknown
     }
+}
+
+/// Returns the counter of the refusals at each limit of this process.
+fn limits_reached() -> Metric {
+    let help = "Times that clients have reached a limit of this process";
+    let counters = Counters::new("limit_reached", help);
+    for (limit, count) in ProcessLimit::refusals() {
+        counters.add(&[("limit", limit)], count);
+    }
+    Metric::Counters(counters)
 }
 
 pub(crate) fn counter(registry: &mut Registry, name: &str, help: &str, value: u64) {

@@ -8,9 +8,6 @@ use clusterkit_core::id::NodeId;
 use clusterkit_core::pause::Work;
 use clusterkit_core::platform::DesiredSize;
 use clusterkit_core::state::ClusterState;
-
-use super::watch::NO_EPOCH;
-use crate::endpoints::{ClusterApi, RouteResult, params};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::{
     HeldDocument, MayStopDocument, OperationDocument, OperationsDocument, PauseRequest,
@@ -18,6 +15,9 @@ use clusterkit_http::api::v1::{
 };
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::server::{Request, Response};
+
+use super::watch::NO_EPOCH;
+use crate::endpoints::{ClusterApi, RouteResult, params};
 
 /// Largest and default number of operations in one response.
 const OPERATIONS_MAX: usize = 10_000;

@@ -11,9 +11,6 @@ use clusterkit_core::explain::{PlanRecord, PreviewId};
 use clusterkit_core::id::{LogIndex, NodeId, PartitionId};
 use clusterkit_core::placement::Rows;
 use clusterkit_core::topology::Topology;
-
-use crate::endpoints::{ClusterApi, RouteResult, params};
-use crate::planning::planner::{Explained, Rebalance};
 use clusterkit_http::Method;
 use clusterkit_http::api::load::StepDocument;
 use clusterkit_http::api::v1::{
@@ -22,6 +19,9 @@ use clusterkit_http::api::v1::{
 };
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::server::{Request, Response};
+
+use crate::endpoints::{ClusterApi, RouteResult, params};
+use crate::planning::planner::{Explained, Rebalance};
 
 impl ClusterApi {
     pub(crate) async fn rebalance(&self, request: &Request) -> RouteResult {

@@ -14,6 +14,10 @@ use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::event::Event;
 use clusterkit_core::id::{Epoch, EventSeq};
 use clusterkit_core::topology::Topology;
+use clusterkit_http::api::v1::{EventDocument, EventsDocument, event_kinds};
+use clusterkit_http::api::{Problem, ProblemCode};
+use clusterkit_http::limit::ProcessLimit;
+use clusterkit_http::server::{Request, Response};
 use futures_util::{Stream, stream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -23,10 +27,6 @@ use crate::endpoints::endpoint::Endpoint;
 use crate::endpoints::params::{self, accepts, etag, none_match, not_modified, prefers};
 use crate::endpoints::rendered::{Encoding, Rendered};
 use crate::endpoints::{ClusterApi, Formed, RouteResult};
-use clusterkit_http::api::v1::{EventDocument, EventsDocument, event_kinds};
-use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::limit::ProcessLimit;
-use clusterkit_http::server::{Request, Response};
 
 /// An epoch lower than any cluster's epoch, for watchers that have no topology yet.
 pub(crate) const NO_EPOCH: Epoch = Epoch(0);

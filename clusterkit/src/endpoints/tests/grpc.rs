@@ -4,7 +4,6 @@ use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::security::access::Access;
 use bytes::Bytes;
 use clusterkit_base::net::TcpNetwork;
 use clusterkit_base::transport::RpcKind;
@@ -27,6 +26,7 @@ use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse
 use super::fixture::{CLUSTER, Cluster, Served};
 use super::grpc_client::proto::locate_request::Target;
 use super::grpc_client::{GrpcClient, next, proto};
+use crate::security::access::Access;
 
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";

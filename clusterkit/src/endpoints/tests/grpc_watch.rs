@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::security::access::Access;
 use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::id::{Epoch, RaftId};
 use clusterkit_core::topology::TopologyRow;
@@ -16,6 +15,7 @@ use super::grpc_client::proto::watch_response::Update;
 use super::grpc_client::{GrpcClient, next, proto};
 use super::topologies::{built, first, mutate};
 use crate::member::local::Phase;
+use crate::security::access::Access;
 
 type Watch = Streaming<proto::WatchResponse>;
 

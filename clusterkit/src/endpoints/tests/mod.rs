@@ -15,6 +15,7 @@ mod grpc;
 mod grpc_client;
 mod grpc_watch;
 mod memory;
+mod openapi;
 mod operations;
 mod placement;
 #[path = "../../../../tests/raw_http.rs"]

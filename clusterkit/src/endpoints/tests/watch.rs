@@ -3,7 +3,6 @@
 use std::assert_matches;
 use std::time::Duration;
 
-use crate::endpoints::ApiLimits;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::ControlPlane as _;
 use clusterkit_http::api::v1::{EventDocument, EventsDocument};
@@ -15,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::fixture::{Cluster, NOW, Served};
+use crate::endpoints::ApiLimits;
 
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -214,9 +214,10 @@ async fn a_long_poll_returns_a_change_or_304() {
 
 #[tokio::test]
 async fn idle_watches_stay_open_and_closed_watches_are_removed() {
-    let mut limits = ApiLimits::default();
-    limits.keep_alive_interval = Duration::from_millis(20);
-    limits.watchers = 2;
+    let limits = ApiLimits {
+        watchers: 2,
+        keep_alive_interval: Duration::from_millis(20),
+    };
     let cluster = Cluster {
         limits,
         ..Cluster::default()
@@ -275,8 +276,10 @@ async fn a_watcher_that_never_reads_does_not_delay_others() {
 
 #[tokio::test]
 async fn the_watch_of_an_unreachable_watcher_is_closed() {
-    let mut limits = ApiLimits::default();
-    limits.watchers = 1;
+    let limits = ApiLimits {
+        watchers: 1,
+        ..ApiLimits::default()
+    };
     let mut server_limits = ServerLimits::default();
     server_limits.write_stall_timeout = Duration::from_millis(100);
     let cluster = Cluster {

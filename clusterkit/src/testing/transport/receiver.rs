@@ -1,5 +1,5 @@
-//! [`Receiver`]: the real server of a node, with its checks of peers, in front of a handler that does what
-//! each request orders.
+//! [`Receiver`]: the real server of a node, with its checks of peers, in front of a handler that
+//! does what each request orders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -171,7 +171,12 @@ fn time_lookups(
     let is_done = AtomicBool::new(false);
     let seconds = std::thread::scope(|scope| {
         for _ in 1..threads {
-            scope.spawn(|| while !is_done.load(Ordering::Relaxed) && locate_all().is_ok() {});
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    // The timed thread reports a failure.
+                    _ = locate_all();
+                }
+            });
         }
         let seconds = typical(LOOKUP_TURNS, [&locate_all, &|| keys().try_for_each(hash)]);
         is_done.store(true, Ordering::Relaxed);

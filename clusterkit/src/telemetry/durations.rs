@@ -7,7 +7,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 /// The labels of one series.
-pub(crate) type Labels = Vec<(&'static str, String)>;
+pub(super) type Labels = Vec<(&'static str, String)>;
 
 /// The upper bounds of the buckets, in seconds.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +62,7 @@ impl DurationHistogram {
     }
 
     /// Adds this histogram to `registry`.
-    pub fn register(&self, registry: &mut Registry) {
+    pub(crate) fn register(&self, registry: &mut Registry) {
         let unit = prometheus_client::registry::Unit::Seconds;
         registry.register_with_unit(self.name, self.help, unit, self.series.clone());
     }
@@ -79,7 +79,7 @@ impl DurationSeries {
     }
 }
 
-pub(crate) fn owned(labels: &[(&'static str, &str)]) -> Labels {
+pub(super) fn owned(labels: &[(&'static str, &str)]) -> Labels {
     let owned = labels
         .iter()
         .map(|(name, value)| (*name, String::from(*value)));

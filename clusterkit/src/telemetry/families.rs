@@ -1,12 +1,11 @@
-//! [`Metric`]: the metrics that an application adds to `GET /metrics`. `routes/metrics.rs` encodes
-//! them.
+//! [`Metric`]: the metrics that an application adds to `GET /metrics`.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use crate::durations::{DurationHistogram, Labels, owned};
+use super::durations::{DurationHistogram, Labels, owned};
 
 /// One family of series.
 #[derive(Clone, Debug)]
@@ -22,7 +21,7 @@ pub enum Metric {
 
 impl Metric {
     /// Adds this metric to `registry`.
-    pub fn register(&self, registry: &mut Registry) {
+    pub(crate) fn register(&self, registry: &mut Registry) {
         match self {
             Self::Counters(metric) => {
                 registry.register(metric.name, metric.help, metric.series.clone())

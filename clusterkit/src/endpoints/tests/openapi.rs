@@ -4,12 +4,6 @@
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::load::Balancing;
 use clusterkit_core::security::Grant;
-use schemars::generate::{Contract, SchemaSettings};
-use schemars::{JsonSchema, SchemaGenerator};
-use serde_json::{Map, Value, json};
-
-use super::endpoint::{Endpoint, FIXED};
-use super::permissions::Requirement;
 use clusterkit_http::Method;
 use clusterkit_http::api::backup::{ManifestDocument, PartitionContentDocument, UploadDocument};
 use clusterkit_http::api::compat::{
@@ -28,6 +22,12 @@ use clusterkit_http::api::v1::{
 };
 use clusterkit_http::api::verify::VerifyDocument;
 use clusterkit_http::api::{Problem, TopologyDocument};
+use schemars::generate::{Contract, SchemaSettings};
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Map, Value, json};
+
+use crate::endpoints::endpoint::{Endpoint, FIXED};
+use crate::endpoints::permissions::Requirement;
 
 /// The paths that contain a path parameter. [`FIXED`] has the other paths.
 const WITH_VALUE: [&str; 13] = [
