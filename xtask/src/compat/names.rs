@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::ensure;
 
 use super::flags;
-use super::source::{Source, string};
+use super::source::{OPENAPI_WRITER, Source, string};
 use super::steps::{HEADING, UpgradeSteps};
 
 const AGENT: &str = "clusterkit-agent";
@@ -37,7 +37,7 @@ const PROGRAMS: [(&str, &str, &str); 3] = [
 /// crates use axum's `route`.
 const ENDPOINT_TABLES: [&str; 4] = [
     "endpoints/endpoint.rs",
-    "endpoints/tests/openapi.rs",
+    OPENAPI_WRITER,
     "routes/endpoint.rs",
     "routes/openapi.rs",
 ];

@@ -7,6 +7,9 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 use super::files::read;
 
+/// The test that writes `docs/openapi.json`. Only it spells out the paths that have parameters.
+pub(super) const OPENAPI_WRITER: &str = "endpoints/tests/openapi.rs";
+
 /// A file of a crate.
 pub(super) struct Source {
     /// Its path below `src`.
@@ -20,7 +23,8 @@ impl Source {
         let is_product = |path: &str| {
             path.ends_with(".rs") && !path.ends_with("tests.rs") && !path.contains("tests/")
         };
-        let files = read(&folder.join("src"), is_product)?.into_iter();
+        let is_wanted = |path: &str| is_product(path) || path == OPENAPI_WRITER;
+        let files = read(&folder.join("src"), is_wanted)?.into_iter();
         Ok(files.map(|(path, text)| Self { path, text }).collect())
     }
 
