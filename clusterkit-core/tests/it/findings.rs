@@ -127,10 +127,10 @@ fn a_full_disk_of_the_previous_release_stays_full_when_the_level_rises() {
         node.feature_level = 12;
     }
     world.ok(first);
-    for number in [2, 3] {
-        world.ok(join(spec(number), None));
-        world.ok(activate(number));
-    }
+    world.ok(join(spec(2), None));
+    world.ok(join(spec(3), None));
+    world.ok(activate(2));
+    world.ok(activate(3));
     world.plan(&[(0, &[1, 2, 3])]);
     report(&mut world, 3, Health::Unhealthy, "disk full: 0 bytes");
     assert_eq!(world.state.feature_level(), 12);
