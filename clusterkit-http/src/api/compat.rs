@@ -1,7 +1,8 @@
 //! The documents of the Go releases.
 //!
 //! Clients, scripts and dashboards read them. Fields may be added, but never renamed or removed.
-//! The field order is that of the Go releases. `routes/go_api.rs` builds most of the documents.
+//! The field order is that of the Go releases. The node's `endpoints/handlers/go_api.rs` builds
+//! most of the documents.
 
 use std::collections::BTreeMap;
 
