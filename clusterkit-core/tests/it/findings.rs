@@ -59,6 +59,16 @@ fn three_nodes() -> World {
     world
 }
 
+fn one_node_at_level(level: u32) -> World {
+    let mut world = World::default();
+    let mut first = bootstrap(1, 3);
+    if let Command::Bootstrap { node, .. } = &mut first {
+        node.feature_level = level;
+    }
+    world.ok(first);
+    world
+}
+
 fn report(world: &mut World, node: u64, health: Health, reason: &str) {
     set_health(world, node, HealthReport::new(health, reason).unwrap());
 }
@@ -121,12 +131,7 @@ fn the_text_of_an_application_does_not_mean_a_full_disk() {
 
 #[test]
 fn a_full_disk_of_the_previous_release_stays_full_when_the_level_rises() {
-    let mut world = World::default();
-    let mut first = bootstrap(1, 3);
-    if let Command::Bootstrap { node, .. } = &mut first {
-        node.feature_level = 12;
-    }
-    world.ok(first);
+    let mut world = one_node_at_level(12);
     world.ok(join(spec(2), None));
     world.ok(join(spec(3), None));
     world.ok(activate(2));
@@ -193,12 +198,7 @@ fn an_outage_beside_a_full_disk_begins_with_the_failure_and_names_the_node_to_st
 
 #[test]
 fn a_log_of_level_10_keeps_its_stop_beside_a_full_disk() {
-    let mut world = World::default();
-    let mut first = bootstrap(1, 3);
-    if let Command::Bootstrap { node, .. } = &mut first {
-        node.feature_level = 10;
-    }
-    world.ok(first);
+    let mut world = one_node_at_level(10);
     for number in [2, 3] {
         world.ok(join(spec(number), None));
     }
