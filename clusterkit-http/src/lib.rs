@@ -67,6 +67,8 @@ mod method;
 pub mod query;
 #[cfg(feature = "server")]
 pub mod server;
+#[cfg(feature = "server")]
+pub mod stream;
 #[cfg(feature = "tower")]
 pub mod tower;
 mod trace;

@@ -251,6 +251,7 @@ pub mod transport {
 #[doc(hidden)]
 pub mod internal {
     pub use clusterkit_base::input::{shell_word, switch};
+    pub use clusterkit_base::tasks::TaskGroup;
     pub use clusterkit_core::notice::{Impact, Notice};
     pub use clusterkit_core::platform::DesiredSize;
     pub use clusterkit_http::api::Problem;
@@ -258,9 +259,11 @@ pub mod internal {
     pub use clusterkit_http::api::v1::StatusDocument;
     pub use clusterkit_http::api::verify::Comparison;
     pub use clusterkit_http::limit::ProcessLimit;
+    pub use clusterkit_http::stream::PeerStream;
     #[cfg(feature = "tower")]
     pub use clusterkit_http::tower::{is_grpc, rules};
 
+    pub use crate::config::handlers::MemberStream;
     pub use crate::config::memory::{MemoryBudget, Pool};
     pub use crate::config::snapshots::Snapshots;
     pub use crate::node::handle::NodeHandle;

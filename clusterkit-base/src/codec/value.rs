@@ -32,18 +32,13 @@ pub struct Digest {
 fn write<T: Serialize + ?Sized>(
     what: &'static str,
     value: &T,
-    out: Vec<u8>,
-    is_digest: bool,
-) -> Result<Writer, CodecError> {
-    let mut writer = Writer::new(out, is_digest);
+    writer: &mut Writer,
+) -> Result<(), CodecError> {
     writer.bytes().push(RECORD);
-    match value.serialize(&mut writer) {
-        Ok(()) => Ok(writer),
-        Err(error) => Err(CodecError::Encode {
-            what,
-            source: Box::new(error),
-        }),
-    }
+    value.serialize(writer).map_err(|error| CodecError::Encode {
+        what,
+        source: Box::new(error),
+    })
 }
 
 /// Encodes `value`. `what` names the kind of value in errors.
@@ -51,24 +46,28 @@ fn write<T: Serialize + ?Sized>(
 /// # Errors
 /// [`CodecError::Encode`] if the value cannot be serialized.
 pub fn encode<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Vec<u8>, CodecError> {
-    append(what, value, Vec::with_capacity(RECORD_BYTES))
+    let mut record = Vec::with_capacity(RECORD_BYTES);
+    append(what, value, &mut record).map(|()| record)
 }
 
-/// Returns `records`, followed by the record of `value`.
+/// Appends the record of `value` to `records`. After an error, `records` ends with a part of it.
 ///
 /// # Errors
 /// As [`encode`].
+#[inline]
 pub fn append<T: Serialize + ?Sized>(
     what: &'static str,
     value: &T,
-    records: Vec<u8>,
-) -> Result<Vec<u8>, CodecError> {
+    records: &mut Vec<u8>,
+) -> Result<(), CodecError> {
     let start = records.len();
-    let mut writer = write(what, value, records, false)?;
+    let mut writer = Writer::new(std::mem::take(records), false);
+    let written = write(what, value, &mut writer);
     if writer.has_marks {
         writer.bytes()[start] = MARKED;
     }
-    Ok(std::mem::take(writer.bytes()))
+    *records = std::mem::take(writer.bytes());
+    written
 }
 
 /// Decodes a record that [`encode`] wrote, in this build or in another one.
@@ -88,7 +87,8 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
 /// # Errors
 /// As [`encode`].
 pub fn digest<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Digest, CodecError> {
-    let mut writer = write(what, value, Vec::with_capacity(RECORD_BYTES), true)?;
+    let mut writer = Writer::new(Vec::with_capacity(RECORD_BYTES), true);
+    write(what, value, &mut writer)?;
     Ok(Digest {
         hash: xxh3_128(writer.bytes()),
         bytes: writer.bytes().len() + writer.hashed_bytes,
@@ -97,7 +97,9 @@ pub fn digest<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Di
 
 /// Returns a float in `value` that JSON cannot represent.
 pub fn non_finite<T: Serialize + ?Sized>(value: &T) -> Option<f64> {
-    write("value", value, Vec::new(), false).ok()?.non_finite
+    let mut writer = Writer::new(Vec::new(), false);
+    write("value", value, &mut writer).ok()?;
+    writer.non_finite
 }
 
 /// Returns the names of the variants of `T`. The list is empty unless `T` is an enum in serde's

@@ -1,13 +1,9 @@
 //! [`TaskGroup`]: background tasks that many parts start, and that end together.
 
-use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt as _;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -16,19 +12,21 @@ use tokio::task::JoinSet;
 pub struct TaskGroup {
     running: Mutex<JoinSet<()>>,
     runtime: Handle,
-    /// The inboxes of the shared tasks of [`Self::spawn_grouped`]. The first inbox gets the next
-    /// future.
-    groups: Mutex<VecDeque<UnboundedSender<BoxFuture<'static, ()>>>>,
 }
 
 impl TaskGroup {
     /// Returns an empty group whose tasks run on the runtime of the caller.
     #[must_use]
     pub fn here() -> Self {
+        Self::on(Handle::current())
+    }
+
+    /// Returns an empty group whose tasks run on `runtime`.
+    #[must_use]
+    pub fn on(runtime: Handle) -> Self {
         Self {
             running: Mutex::default(),
-            runtime: Handle::current(),
-            groups: Mutex::default(),
+            runtime,
         }
     }
 
@@ -56,32 +54,6 @@ impl TaskGroup {
             }
         });
         result.await.ok()
-    }
-
-    /// Runs `work` in a task that it shares with other futures. There is one such task for every
-    /// two threads of the runtime. Futures that are woken together then do not wake a second
-    /// thread.
-    pub fn spawn_grouped(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
-        if groups.len() < self.runtime.metrics().num_workers().div_ceil(2) {
-            let (group, mut inbox) = unbounded_channel();
-            groups.push_front(group);
-            self.spawn(async move {
-                // `FuturesUnordered` reschedules its task whenever it has polled all of its
-                // futures. A future that is never woken prevents that.
-                let mut running = FuturesUnordered::from_iter([std::future::pending().boxed()]);
-                loop {
-                    tokio::select! {
-                        biased;
-                        _ = running.next() => {}
-                        Some(work) = inbox.recv() => running.push(work),
-                    }
-                }
-            });
-        }
-        // After `end`, the work is dropped.
-        let _ = groups[0].send(work.boxed());
-        groups.rotate_left(1);
     }
 
     /// Ends all tasks, and waits for them.

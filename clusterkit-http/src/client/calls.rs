@@ -1,4 +1,4 @@
-//! Opens a connection for typed calls. `crate::calls` has the protocol.
+//! Opens upgraded connections: for typed calls (`crate::calls`), and for streams between nodes.
 
 use std::time::Duration;
 
@@ -27,10 +27,22 @@ impl HttpClient {
         cluster: ClusterId,
         within: Duration,
     ) -> Result<BoxStream, HttpError> {
-        let request = HttpRequest::get(calls::PATH)
+        let request = HttpRequest::get(calls::PATH).header(headers::CLUSTER, cluster.to_string());
+        self.upgrade(address, request, calls::PROTOCOL, within)
+            .await
+    }
+
+    /// Sends `request` on a new connection, and upgrades that connection to `protocol`.
+    pub(crate) async fn upgrade(
+        &self,
+        address: &str,
+        request: HttpRequest,
+        protocol: &str,
+        within: Duration,
+    ) -> Result<BoxStream, HttpError> {
+        let request = request
             .header("connection", "upgrade")
-            .header("upgrade", calls::PROTOCOL)
-            .header(headers::CLUSTER, cluster.to_string());
+            .header("upgrade", protocol);
         let deadline = clock::deadline(within);
         let mut connection = self.connect(address, request.expect(), deadline).await?;
         let upgrading = async {
@@ -51,9 +63,8 @@ impl HttpClient {
                     _ => HttpError::protocol(
                         address,
                         format!(
-                            "a proxy refuses the upgrade to `{}` with status {status}: let it \
-                             pass upgrades or TCP, or use the JSON routes",
-                            calls::PROTOCOL
+                            "a proxy refuses the upgrade to `{protocol}` with status {status}: \
+                             let it pass upgrades or TCP, or use the JSON routes"
                         ),
                     ),
                 });

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 
 use super::message::{Request, Response};
 use crate::calls::CallService;
+use crate::stream::AcceptStream;
 
 /// The largest body for a [`Handler`] that sets no limit, in bytes.
 const DEFAULT_BODY_BYTES: usize = 1 << 20;
@@ -147,6 +148,13 @@ pub trait Handler: Send + Sync + 'static {
     /// runtime to run them on.
     fn calls_on(&self, head: &Request) -> Option<(Arc<dyn CallService>, tokio::runtime::Handle)> {
         let _ = head;
+        None
+    }
+
+    /// Returns the receiver of the stream that the RPC `request` offers, or `None` if this handler
+    /// declines the stream. The stream ends when [`Self::accept`] no longer accepts `request`.
+    fn takes_stream(&self, request: &Request) -> Option<AcceptStream> {
+        let _ = request;
         None
     }
 

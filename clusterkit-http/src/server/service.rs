@@ -4,6 +4,7 @@ mod calls;
 mod parked;
 mod session;
 mod shared;
+mod stream;
 
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
@@ -48,6 +49,7 @@ pub(crate) use shared::finish;
 #[cfg(feature = "tower")]
 pub(crate) use shared::mark_refusal;
 use shared::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared, overloaded};
+use stream::PendingStream;
 
 /// The response to a connection above the limit.
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n\
@@ -70,6 +72,7 @@ struct ConnectionState {
 enum Upgrade {
     Link(Box<PendingLink>),
     Calls(Box<PendingCalls>, Handle),
+    Stream(Box<PendingStream>),
     #[cfg(feature = "tower")]
     Tunnel(Tunnel),
 }
@@ -225,6 +228,10 @@ impl Service {
                 runtime,
                 calls::serve(self.shared, pending, usage.clone()).boxed(),
             ),
+            Some(Upgrade::Stream(pending)) => {
+                let ended = Box::pin(stream::serve(&self.shared, pending, &usage)).await;
+                return tracing::trace!(%address, ?ended, "a stream ended");
+            }
             #[cfg(feature = "tower")]
             Some(Upgrade::Tunnel(tunnel)) => {
                 // The connection keeps its slot, and is never evicted as idle.
@@ -303,7 +310,7 @@ impl Shared {
         finish(method, response, &self.closing)
     }
 
-    /// Accepts the upgrade that `request` offers, if it is to a link or to typed calls. Also
+    /// Accepts the upgrade that `request` offers, if it is to a link, a stream or typed calls. Also
     /// returns the name of the protocol.
     fn upgrade(
         &self,
@@ -327,6 +334,14 @@ impl Shared {
                 Upgrade::Calls(Box::new(pending), runtime),
                 crate::calls::PROTOCOL,
             ));
+        }
+        if protocol == crate::stream::PROTOCOL {
+            let pending = PendingStream {
+                accept: self.handler.takes_stream(request)?,
+                upgrade: request.upgrade.take()?,
+                head: request.clone(),
+            };
+            return Some((Upgrade::Stream(Box::new(pending)), crate::stream::PROTOCOL));
         }
         if protocol != link::PROTOCOL {
             return None;

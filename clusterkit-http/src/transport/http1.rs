@@ -2,6 +2,7 @@
 //! HTTP/1.1.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use clusterkit_core::id::{ClusterId, RaftId};
 use super::rpc::{self, Identity, failure, refusal};
 use crate::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::link::RPC_BODY_BYTES;
+use crate::stream::{self, PeerStream};
 
 /// The HTTP implementation of [`Transport`]. Clones share pools and identity.
 #[derive(Clone, Debug)]
@@ -63,6 +65,23 @@ impl HttpTransport {
         self.consensus.forget_all();
         self.forwarded.forget_all();
         self.application.forget_all();
+    }
+
+    /// Opens a stream to `to`, with an RPC of the application whose body is `offer`.
+    ///
+    /// # Errors
+    /// The peer is unreachable, or it or a proxy declines the stream.
+    pub async fn open_stream(
+        &self,
+        to: &PeerAddress,
+        offer: Bytes,
+        within: Duration,
+    ) -> Result<PeerStream, HttpError> {
+        let request = self.request(to, RpcKind::Program, offer);
+        let opening = self
+            .application
+            .upgrade(&to.address, request, stream::PROTOCOL, within);
+        Ok(PeerStream::new(opening.await?, None))
     }
 
     /// Returns the headers of a request to `to`.

@@ -20,7 +20,9 @@ use crate::engine::Engine;
 use crate::engine::queries::QueryHandler;
 use crate::host::{STOPPED, WAIT_TIMEOUT};
 use crate::net::envelope::PROTOCOL;
+use crate::net::outbox::Offer;
 use crate::net::queries;
+use crate::partitions::Notice;
 use crate::replication::discard::Reason;
 use crate::replication::handlers::RequestHandler;
 
@@ -30,7 +32,15 @@ impl Engine {
         // The engine owns the node. With a strong handle in the node, the store would never be
         // dropped.
         let engine = Arc::downgrade(self);
+        let receiver = Arc::downgrade(self);
         let options = options
+            .streams(move |stream| {
+                // The peer opens the stream again when this node has loaded its replicas.
+                if let Some(engine) = receiver.upgrade().filter(|engine| engine.host.is_open()) {
+                    let peer = stream.peer;
+                    engine.peers.offer(peer, Offer::Stream(Box::new(stream)));
+                }
+            })
             .wrap_hooks(|application| ReplicationHooks {
                 engine,
                 application,
@@ -60,7 +70,7 @@ impl Engine {
             // A follower that is about to stop must learn the commit index, or its next build would
             // apply the last entries.
             if next.has_stopping_node() {
-                self.partitions.tick_active(|_, _| ());
+                self.partitions.tick_active(Notice::Now, |_, _| ());
             }
             view = next;
         }

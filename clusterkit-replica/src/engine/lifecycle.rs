@@ -160,7 +160,7 @@ impl Engine {
         }
         self.host
             .spawn("watch_assignments", Arc::clone(self).watch_assignments());
-        self.host.spawn(
+        self.host.spawn_with_messages(
             "tick_primaries",
             Arc::clone(&self.replication).tick_primaries(),
         );
@@ -259,6 +259,7 @@ impl Engine {
     pub(crate) async fn shutdown(&self) {
         self.host.node().shutdown().await;
         let flushing = async {
+            self.host.end_message_tasks().await;
             self.replication.handlers_ended().await;
             self.partitions.write_checkpoints();
             self.disk.iter().for_each(|disk| disk.flush_answers());

@@ -68,9 +68,9 @@ impl Engine {
         let monitor = Monitor::new(&machine, disk.as_ref(), &host, &partitions);
         let replication = Replication::new(&machine, &host, &peers, &partitions, &monitor);
         let sender = Arc::downgrade(&replication);
-        peers.on_new_outbox(move |node, outbox| {
+        peers.on_new_outbox(move |node, outbox, offers| {
             if let Some(sender) = sender.upgrade() {
-                sender.start_sender(node, outbox);
+                sender.start_sender(node, outbox, offers);
             }
         });
         let write_bytes = machine.memory.share(Pool::Writes);

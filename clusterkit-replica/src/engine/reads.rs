@@ -1,6 +1,7 @@
 //! The application's reads: what each level of [`Fresh`] waits for, and where the store is called.
 
 use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::cluster::Instant;
@@ -12,6 +13,7 @@ use crate::engine::Engine;
 use crate::engine::writes::not_primary;
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
+use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 
 /// The consistency level of a read: how stale its data may be.
@@ -57,12 +59,12 @@ impl Engine {
     }
 
     /// Serves those of the `reads` that need not wait, at [`Fresh::Latest`] and with two proofs of
-    /// the lease for all of them. `view` reads the stores, and may decline. `end` is called for
-    /// each read, with the result of `view` and the time if that result may be sent. Otherwise the
-    /// read needs [`Self::read_blocking`].
+    /// the lease for all of them. A read without a partition is skipped. `view` reads the stores,
+    /// and may decline. `end` is called for each read, with the result of `view` and the time if
+    /// that result may be sent. Otherwise the read needs [`Self::read_blocking`].
     pub(crate) fn read_turn<R, T>(
         &self,
-        reads: impl ExactSizeIterator<Item = (PartitionId, R)>,
+        reads: impl ExactSizeIterator<Item = (Option<PartitionId>, R)>,
         begun: Instant,
         mut view: impl FnMut(&R) -> Option<T>,
         mut end: impl FnMut(R, Option<(T, Instant)>),
@@ -70,10 +72,11 @@ impl Engine {
         let handle = self.host.handle();
         let cluster = self.host.view();
         let may_read_here = !self.machine.is_blocking() && !cluster.awaits_restore();
-        let before = handle.prove().filter(|_| may_read_here);
+        let before = may_read_here.then(|| handle.prove()).flatten();
         let mut passed = None;
         let viewed = Vec::from_iter(reads.map(|(partition, read)| {
             let mut try_view = || {
+                let partition = partition?;
                 let token = before.as_ref()?.token_for_new_work(partition)?;
                 // One barrier serves all reads of a partition, because they have arrived together.
                 let partitions = &self.partitions;
@@ -92,7 +95,7 @@ impl Engine {
         }));
         // The ownership is proven again after the reads: a node that was paused must not return
         // stale data.
-        let after = handle.prove();
+        let after = before.and_then(|_| handle.prove());
         let now = self.host.now();
         for (read, viewed) in viewed {
             let result = viewed.and_then(|(work, found)| {
@@ -116,6 +119,29 @@ impl Engine {
         if !self.machine.is_blocking() {
             return self.read(partition, fresh, view).await;
         }
+        let view = |shared| self.view_on_pool(shared, view);
+        Box::pin(self.read_shared(partition, fresh, view)).await
+    }
+
+    /// Calls `view`, which may take long, on the pool for blocking work. Only the writes of
+    /// `partition` wait for it.
+    pub(crate) async fn read_on_pool<T: Send + 'static>(
+        &self,
+        partition: PartitionId,
+        fresh: Fresh,
+        view: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        if self.machine.is_blocking() {
+            return self.read_blocking(partition, fresh, view).await;
+        }
+        let partitions = Arc::clone(&self.partitions);
+        let view = move || {
+            // Entries may have been applied since the read was admitted, and one may have failed.
+            let is_readable = |local: &mut LocalPartition| local.is_readable(Position::START);
+            let viewed =
+                partitions.between_operations(partition, is_readable, |is_so| is_so.then(view));
+            viewed.flatten().unwrap_or(Err(Error::TooOld { partition }))
+        };
         let view = |shared| self.view_on_pool(shared, view);
         Box::pin(self.read_shared(partition, fresh, view)).await
     }

@@ -11,7 +11,7 @@ mod steps;
 pub(crate) mod view;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use clusterkit::ClusterKit;
@@ -49,6 +49,8 @@ pub(crate) struct Host {
     pub(crate) execution: Execution,
     pub(crate) metrics: Metrics,
     pub(crate) tasks: TaskGroup,
+    /// The tasks on the node's runtime for messages, from its start to its shutdown.
+    message_tasks: Mutex<Option<TaskGroup>>,
 }
 
 impl Host {
@@ -61,12 +63,23 @@ impl Host {
             execution,
             metrics: Metrics::new(),
             tasks: TaskGroup::here(),
+            message_tasks: Mutex::default(),
         })
     }
 
     /// Attaches the `node` that has just started.
     pub(crate) fn attach(&self, node: ClusterKit) {
-        let _ = self.handle.set(NodeHandle::new(node));
+        let handle = self.handle.get_or_init(|| NodeHandle::new(node));
+        *self.message_tasks() = Some(handle.message_tasks());
+    }
+
+    fn message_tasks(&self) -> MutexGuard<'_, Option<TaskGroup>> {
+        let tasks = self.message_tasks.lock();
+        tasks.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        *self.is_open.borrow()
     }
 
     /// Lets [`Self::started`] return, so that hooks and handlers begin to use the replicas.
@@ -76,7 +89,7 @@ impl Host {
 
     /// Returns the node, once it has started.
     pub(crate) async fn started(&self) -> &ClusterKit {
-        if !*self.is_open.borrow() {
+        if !self.is_open() {
             drop(self.is_open.subscribe().wait_for(|is_open| *is_open).await);
         }
         self.node()
@@ -110,6 +123,26 @@ impl Host {
     ) {
         self.tasks
             .spawn(self.handle().supervise(name, Box::pin(task)));
+    }
+
+    /// As [`Self::spawn`], but on the runtime that serves messages and typed calls. A write then
+    /// wakes no other thread of this process.
+    pub(crate) fn spawn_with_messages(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        if let Some(tasks) = &*self.message_tasks() {
+            tasks.spawn(self.handle().supervise(name, Box::pin(task)));
+        }
+    }
+
+    /// Ends the tasks of [`Self::spawn_with_messages`], and starts no further one.
+    pub(crate) async fn end_message_tasks(&self) {
+        let tasks = self.message_tasks().take();
+        if let Some(tasks) = tasks {
+            tasks.end().await;
+        }
     }
 
     pub(crate) fn view(&self) -> ClusterView<'_> {

@@ -8,6 +8,7 @@ mod follows;
 pub(crate) mod outbox;
 pub(crate) mod queries;
 pub(crate) mod relay;
+pub(crate) mod stream;
 pub(crate) mod window;
 
 use std::collections::BTreeMap;
@@ -20,14 +21,14 @@ use clusterkit_core::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 
 use self::envelope::{Follow, Request, Response};
-use self::outbox::Outbox;
+use self::outbox::{Offer, Outbox};
 use crate::host::Host;
 use crate::protocol::NotFollowed;
 
 /// A follow request that waits for the next batch, and the channel for its result: see `follows`.
 type QueuedFollow = (Follow, oneshot::Sender<Result<Epoch, NotFollowed>>);
 
-type StartSender = Box<dyn Fn(RaftId, Arc<Outbox>) + Send + Sync>;
+type StartSender = Box<dyn Fn(RaftId, Arc<Outbox>, mpsc::Receiver<Offer>) + Send + Sync>;
 
 pub(crate) struct Peers {
     host: Arc<Host>,
@@ -60,21 +61,31 @@ impl Peers {
     /// reference to this value.
     pub(crate) fn on_new_outbox(
         &self,
-        start: impl Fn(RaftId, Arc<Outbox>) + Send + Sync + 'static,
+        start: impl Fn(RaftId, Arc<Outbox>, mpsc::Receiver<Offer>) + Send + Sync + 'static,
     ) {
         let _ = self.start_sender.set(Box::new(start));
     }
 
-    /// Puts `partition` into the outbox for `node`, whose task runs from the first call on.
-    pub(crate) fn schedule(&self, node: RaftId, partition: PartitionId) {
+    /// Calls `work` with the outbox for `node`, whose task runs from the first call on.
+    fn with_outbox(&self, node: RaftId, work: impl FnOnce(&Outbox)) {
         let mut outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        let outbox = outboxes.entry(node).or_insert_with(|| {
-            let outbox = Arc::new(Outbox::new());
+        work(outboxes.entry(node).or_insert_with(|| {
+            let (outbox, offers) = Outbox::new();
+            let outbox = Arc::new(outbox);
             let start = self.start_sender.get();
-            start.expect("invariant: the engine has set a sender")(node, Arc::clone(&outbox));
+            let start = start.expect("invariant: the engine has set a sender");
+            start(node, Arc::clone(&outbox), offers);
             outbox
-        });
-        outbox.due.add([partition]);
+        }));
+    }
+
+    /// Puts `partition` into the outbox for `node`.
+    pub(crate) fn schedule(&self, node: RaftId, partition: PartitionId) {
+        self.with_outbox(node, |outbox| outbox.due.add([partition]));
+    }
+
+    pub(crate) fn offer(&self, node: RaftId, offer: Offer) {
+        self.with_outbox(node, |outbox| outbox.offer(offer));
     }
 
     /// Returns the peers with an outstanding request, and since when they have not responded.

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use clusterkit_core::time::Instant;
 
-/// The most requests in flight. Each one takes a connection.
-const REQUESTS_MAX: u32 = 8;
+/// The most requests in flight. Without a stream, each one takes a connection.
+pub(crate) const REQUESTS_MAX: u32 = 8;
 
 /// The limit on the total size of all requests in flight, in bytes.
 const BYTES_MAX: usize = 1 << 20;
@@ -32,6 +32,9 @@ const QUICK: Duration = SPACING_MIN.saturating_mul(2);
 
 /// For this long after a quick response, slower responses are attributed to queueing.
 const QUICK_MEMORY: Duration = Duration::from_secs(1);
+
+/// The timeout of one request.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The backoff before a request that has failed or was rejected is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);

@@ -63,6 +63,13 @@ pub(crate) struct LocalPartition {
     pub(crate) refused_bytes: usize,
     /// Whether the partition is in `Partitions::active`.
     pub(super) is_active: bool,
+    /// The end of the log at the last tick of this primary.
+    pub(super) ticked_seq: u64,
+    /// Whether a task waits for the next update.
+    pub(super) is_awaited: bool,
+    /// Whether another thread reads a non-blocking store, so that no entry may be applied: see
+    /// `Partitions::between_operations`.
+    pub(super) is_lent: bool,
     /// Whether the partition is in `Partitions::uncheckpointed`.
     pub(super) awaits_checkpoint: bool,
     /// Whether the entries of the current update wait for `Partitions::flushed`, so that a request
@@ -115,6 +122,9 @@ impl LocalPartition {
             backlog: 0,
             refused_bytes: 0,
             is_active: false,
+            ticked_seq: 0,
+            is_awaited: false,
+            is_lent: false,
             awaits_checkpoint: false,
             defers_fsync: false,
             is_stalled: false,
@@ -165,6 +175,7 @@ impl LocalPartition {
         let condition = self.condition();
         let is_retry = |flaw| flaw == Flaw::Halted && self.machine.halts.is_retry_due(self.id);
         self.replica.can_apply()
+            && !self.is_lent
             && Condition(|flaw| condition.has(flaw) && !is_retry(flaw)).may_apply()
     }
 

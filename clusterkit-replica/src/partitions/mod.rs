@@ -238,11 +238,14 @@ impl Partitions {
             self.peers.schedule(follower, partition);
         }
         let needs_reconciliation = local.replica.needs_reconciliation();
+        let is_awaited = std::mem::take(&mut local.is_awaited);
         drop(local);
         if needs_reconciliation {
             self.unreconciled.add([partition]);
         }
-        slot.changed.notify_waiters();
+        if is_awaited {
+            slot.changed.notify_waiters();
+        }
     }
 
     /// Queues a replica with mismatches for `backup::verdict`. A replica that has become the
@@ -342,7 +345,11 @@ impl Partitions {
                 tokio::pin!(changed);
                 changed.as_mut().enable();
                 // Not `update`, which would wake all waiters again.
-                let found = self.peek(partition, &mut condition).flatten();
+                let found = self.peek(partition, |local| {
+                    let found = condition(local);
+                    local.is_awaited |= found.is_none();
+                    found
+                })?;
                 if found.is_some() {
                     return found;
                 }
@@ -373,7 +380,11 @@ impl Partitions {
 
     /// Calls `tick` with each primary that might not be idle, and then schedules the sending of its
     /// commit index to its followers.
-    pub(crate) fn tick_active(&self, mut tick: impl FnMut(PartitionId, &mut ReplicaState)) {
+    pub(crate) fn tick_active(
+        &self,
+        notice: Notice,
+        mut tick: impl FnMut(PartitionId, &mut ReplicaState),
+    ) {
         for partition in self.active.take(usize::MAX) {
             self.peek(partition, |local| {
                 tick(partition, &mut local.replica);
@@ -381,8 +392,12 @@ impl Partitions {
                 if local.is_active {
                     self.active.add([partition]);
                 }
-                for follower in local.replica.followers_to_notify() {
-                    self.peers.schedule(follower, partition);
+                let last = local.replica.last().seq;
+                let is_quiet = std::mem::replace(&mut local.ticked_seq, last) == last;
+                if is_quiet || notice == Notice::Now {
+                    for follower in local.replica.followers_to_notify() {
+                        self.peers.schedule(follower, partition);
+                    }
                 }
             });
         }
@@ -391,6 +406,14 @@ impl Partitions {
     pub(crate) const fn unreconciled(&self) -> &PartitionQueue {
         &self.unreconciled
     }
+}
+
+/// When the followers of a primary are sent its commit index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Notice {
+    Now,
+    /// Only if there was no new entry since the last tick. Otherwise the next entry carries it.
+    IfQuiet,
 }
 
 struct Slot {
@@ -410,4 +433,6 @@ pub(crate) struct Locks {
     pub(crate) replacing: Arc<AsyncMutex<()>>,
     /// Held exclusively while the store is behind the applied position: see `apply`.
     pub(crate) data: Arc<RwLock<()>>,
+    /// Held while the replica is lent, so that entries are applied between two borrowers.
+    lending: Mutex<()>,
 }

@@ -1,5 +1,6 @@
 //! Lets reads and snapshots see the store at a known position, by the locking rules of `apply`.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use clusterkit::cluster::UnixMillis;
@@ -70,7 +71,8 @@ impl Partitions {
         applied.await.flatten().ok_or(Error::TooOld { partition })
     }
 
-    /// Returns whether [`Self::read_barrier`] would succeed at once, under the view `version`.
+    /// Returns whether [`Self::read_barrier`] would succeed at once, under the view `version`, and
+    /// the replica is not lent.
     pub(crate) fn is_past_barrier(
         &self,
         partition: PartitionId,
@@ -94,7 +96,7 @@ impl Partitions {
     ) -> Result<Option<Position>, Error> {
         let passed = self.peek(partition, |local| {
             local.check_may_lead()?;
-            if local.version < version {
+            if local.version < version || local.is_lent {
                 return Ok(None);
             }
             Ok(barrier(local, epoch, last_abandoned).flatten())
@@ -111,14 +113,28 @@ impl Partitions {
         call: impl FnOnce(P) -> T,
     ) -> Option<T> {
         if self.machine.is_blocking() {
-            self.update(partition, prepare).map(call)
-        } else {
-            self.update(partition, |local| call(prepare(local)))
+            return self.update(partition, prepare).map(call);
         }
+        // `call` may take long, so it runs without the lock of the replica, which the threads that
+        // replicate all partitions need. Committed entries wait in the log meanwhile.
+        let _only_borrower = self.locks(partition).ok()?.lending.lock();
+        let _returning = DropGuard::new((), |()| {
+            self.update(partition, |local| local.is_lent = false);
+        });
+        let prepared = self.update(partition, |local| {
+            local.is_lent = true;
+            prepare(local)
+        });
+        prepared.map(call)
     }
 
-    /// Waits until a blocking store has `partition` up to `position`. The data does not change
-    /// until the returned guard is dropped.
+    /// Returns whether a read of a non-blocking store would wait for another thread.
+    pub(crate) fn is_lent(&self, partition: PartitionId) -> bool {
+        self.peek(partition, |local| local.is_lent) == Some(true)
+    }
+
+    /// Waits until the stores have `partition` up to `position`. The data of a blocking store does
+    /// not change until the returned guard is dropped.
     pub(crate) async fn share_data(
         &self,
         partition: PartitionId,

@@ -26,6 +26,9 @@ const SMALL_SNAPSHOT_BYTES: usize = 1 << 20;
 /// of an allocation does not matter.
 const CHUNK_BYTES: usize = 4 << 10;
 
+/// A log copies the operations up to this size, so they may borrow from a larger buffer until then.
+pub(super) const SMALL_OPERATION_BYTES: usize = CHUNK_BYTES / 4;
+
 /// For how many trimmed epochs a log remembers where they ended.
 const EPOCH_ENDS_MAX: usize = 8;
 
@@ -186,17 +189,10 @@ impl Log {
 
     pub(crate) fn push(&mut self, mut entry: Entry) {
         debug_assert_eq!(self.entries.is_empty(), self.bytes == 0);
-        // By the time that an entry is trimmed, it has left the processor's caches. Freeing each
-        // operation separately then costs more than this copy into a shared allocation.
         if let Some(op) = &mut entry.2
-            && op.len() <= CHUNK_BYTES / 4
-            && self.bytes >= 8 * CHUNK_BYTES
+            && op.len() <= SMALL_OPERATION_BYTES
         {
-            if self.chunk.capacity() < op.len() {
-                self.chunk = BytesMut::with_capacity(CHUNK_BYTES);
-            }
-            self.chunk.extend_from_slice(op);
-            *op = self.chunk.split().freeze();
+            *op = self.copy(op);
         }
         self.bytes += entry.size();
         if self.entries.is_empty() {
@@ -204,6 +200,19 @@ impl Log {
             self.entries.reserve_exact(1);
         }
         self.entries.push_back(entry);
+    }
+
+    fn copy(&mut self, op: &[u8]) -> Bytes {
+        if self.bytes < 8 * CHUNK_BYTES {
+            return Bytes::copy_from_slice(op);
+        }
+        // By the time that an entry is trimmed, it has left the processor's caches. Freeing each
+        // operation separately then costs more than a shared allocation.
+        if self.chunk.capacity() < op.len() {
+            self.chunk = BytesMut::with_capacity(CHUNK_BYTES);
+        }
+        self.chunk.extend_from_slice(op);
+        self.chunk.split().freeze()
     }
 
     /// Puts entries that [`Self::trim`] has dropped back at the start of the log. They are taken

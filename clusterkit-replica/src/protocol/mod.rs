@@ -57,6 +57,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod unclean;
+pub(crate) mod wire;
 
 pub(crate) use messages::{Append, NotFollowed, Reply, Sent};
 pub(crate) use metadata::{Assignment, Checkpoint, Quorum};

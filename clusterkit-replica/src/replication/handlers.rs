@@ -1,29 +1,24 @@
-//! Handles the requests of other nodes: appends, catch-up and reconciliation. `snapshots` serves
-//! snapshot transfers.
+//! Handles the requests of other nodes: catch-up and reconciliation. `appends` takes entries, and
+//! `snapshots` serves snapshot transfers.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit::id::RaftId;
-use clusterkit::options::{Answerer, Execution};
+use clusterkit::options::Answerer;
 use clusterkit_base::codec;
 
 use crate::host::STOPPED;
 use crate::machine::adapter::AnyStore;
 use crate::machine::pages::Purpose;
 use crate::net::envelope::{Follow, PROTOCOL, Request, Response};
+use crate::net::outbox::Offer;
 use crate::net::relay;
 use crate::position::Position;
-use crate::protocol::{Append, NotFollowed, Reply};
+use crate::protocol::NotFollowed;
 use crate::replication::Replication;
 use crate::store::PAGE_BYTES;
-
-/// How long the response is delayed when the disk has no space for entries. The primary sends them
-/// again at once.
-const NO_SPACE_DELAY: Duration = Duration::from_millis(200);
 
 impl Replication {
     fn handle_request(&self, from: RaftId, request: Request) -> Response {
@@ -43,32 +38,6 @@ impl Replication {
             followed.unwrap_or(Err(NotFollowed::NotPrimary))
         };
         match request {
-            Request::Append(appends) => {
-                let handle = |append: Append| {
-                    let bytes = append.size();
-                    let has_space = self
-                        .partitions
-                        .has_space_for_entries(append.partition, bytes);
-                    let reply = self.partitions.update(append.partition, |local| {
-                        // The caller flushes before it responds.
-                        local.defers_fsync = true;
-                        if bytes > 0 {
-                            local.refused_bytes = if has_space { 0 } else { bytes };
-                        }
-                        // A replica without space rejects entries, so that the primary asks to
-                        // remove it from the ISR.
-                        let is_full = self.machine.halts.is_full.load(Ordering::Relaxed)
-                            && local.condition().is_halted();
-                        if has_space && local.condition().is_complete() && !is_full {
-                            local.replica.handle_append(append)
-                        } else {
-                            Reply::Later
-                        }
-                    });
-                    reply.unwrap_or(Reply::Later)
-                };
-                Response::Appended(appends.into_iter().map(handle).collect())
-            }
             Request::Follow {
                 partition,
                 stage,
@@ -117,9 +86,10 @@ impl Replication {
                 Response::GivenUp(given_up.map(|replica| replica.0).collect())
             }
             // The caller has handled these. A request is relayed only once.
-            Request::Copy { .. } | Request::Relay { .. } | Request::Relayed { .. } => {
-                Response::Busy
-            }
+            Request::Append(_)
+            | Request::Copy { .. }
+            | Request::Relay { .. }
+            | Request::Relayed { .. } => Response::Busy,
             Request::After(partition, position) => {
                 let entries = self.partitions.peek(partition, |local| {
                     local.replica.entries_after(position, PAGE_BYTES)
@@ -163,7 +133,6 @@ impl Answerer for RequestHandler {
         let decode =
             |bytes: &[u8]| codec::decode_own(PROTOCOL, bytes).map_err(|error| error.to_string());
         let replication = self.0.upgrade().ok_or(STOPPED)?;
-        let partitions = &replication.partitions;
         let node = replication.host.started().await;
         let (from, request) = match decode(&message)? {
             Request::Relay { to, request } => {
@@ -194,37 +163,25 @@ impl Answerer for RequestHandler {
                     .await,
             );
         }
-        if matches!(request, Request::Append(_)) && !partitions.store_keeps_up().await {
-            return encode(&Response::Busy);
+        if let Request::Append(appends) = request {
+            if replication.host.handle().opens_stream_to(from) {
+                replication.peers.offer(from, Offer::Entries);
+            }
+            let replies = replication.accept_appends(appends).await;
+            return encode(&if replies.is_empty() {
+                Response::Busy
+            } else {
+                Response::Appended(replies)
+            });
         }
-        let lacks_space =
-            |append: &Append| !partitions.has_space_for_entries(append.partition, append.size());
-        if matches!(&request, Request::Append(appends) if appends.iter().any(lacks_space)) {
-            tokio::time::sleep(NO_SPACE_DELAY).await;
-        }
-        // Entries are handled on the thread that has read them, unless that thread would have to
-        // wait for the lock of a replica: all primaries share the thread.
-        let is_free = |append: &Append| {
-            let mut is_free = false;
-            partitions.try_peek(append.partition, |_| is_free = true);
-            is_free
-        };
-        let execution = match &request {
-            Request::Append(appends) if appends.iter().all(is_free) => Execution::Inline,
-            _ => replication.host.execution,
-        };
         let permit = Arc::clone(&replication.handlers).acquire_owned().await;
         let permit = permit.map_err(|_| STOPPED)?;
         let handler = Arc::clone(&replication);
-        let handling = execution.run(move || {
+        let handling = replication.host.execution.run(move || {
             let response = handler.handle_request(from, request);
             drop((handler, permit));
             response
         });
-        let mut response = handling.await?;
-        if matches!(response, Response::Appended(_)) && partitions.flushed().await.is_err() {
-            response = Response::Busy;
-        }
-        encode(&response)
+        encode(&handling.await?)
     }
 }

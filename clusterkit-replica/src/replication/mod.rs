@@ -1,13 +1,14 @@
 //! [`Replication`]: runs the `protocol` between the replicas on this node and those on others.
 //!
-//! `sender` is the primary's side, and `handlers` responds to peers. `catch_up` brings a replica
-//! into the ISR, with a snapshot from `snapshots` if it needs one. `reconcile` prepares a new
-//! primary. `discard` gives up the data of a replica.
+//! `sender` and `ticks` are the primary's side, and `appends` and `handlers` respond to peers.
+//! `catch_up` brings a replica into the ISR, with a snapshot from `snapshots` if it needs one.
+//! `reconcile` prepares a new primary. `discard` gives up the data of a replica.
 //!
 //! This folder owns the snapshots that are being sent, and the limits for the requests of peers. It
 //! reaches other nodes only through `Peers`, and changes replicas and the WAL only through
 //! `Partitions`.
 
+mod appends;
 mod catch_up;
 pub(crate) mod discard;
 mod halts;
@@ -19,6 +20,7 @@ mod sender;
 mod snapshots;
 mod succession;
 mod throttle;
+mod ticks;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,249 +1,317 @@
-//! Sends entries to followers, batched over all partitions. `net::window` decides when a peer gets
-//! the next request.
+//! [`Sender`]: the task that exchanges entries with one peer, batched over all partitions.
+//!
+//! One turn of the task handles all that has arrived on the stream (`net::stream`), and then makes
+//! one write, with its replies and its next request. Without a stream, a request is an RPC.
+//! `net::window` decides when the peer gets the next request, and `appends` is the follower's side.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError};
-use std::task::Poll;
-use std::time::Duration;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use clusterkit::id::{Epoch, PartitionId, RaftId};
-use clusterkit_core::detector::LocalHealth;
+use clusterkit::id::{PartitionId, RaftId};
+use clusterkit_base::clock;
 use clusterkit_core::time::Instant;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
+use tokio::sync::mpsc;
+use tokio::time::{Sleep, sleep};
 
 use crate::net::envelope::{Request, Response};
-use crate::net::outbox::Outbox;
-use crate::net::window::{BatchSize, Outcome, Window};
-use crate::position::Position;
+use crate::net::outbox::{Offer, Outbox};
+use crate::net::stream::{Ended, Stream};
+use crate::net::window::{BatchSize, Outcome, REQUEST_TIMEOUT, REQUESTS_MAX, Window};
+use crate::protocol::wire::{Message, put_appends, put_replies};
 use crate::protocol::{Append, Reply, Sent};
 use crate::replication::Replication;
 
-/// The time between two warnings about lagging replicas.
-const WARN_INTERVAL: Duration = Duration::from_secs(30);
+struct Sender<'a> {
+    replication: &'a Replication,
+    node: RaftId,
+    outbox: &'a Outbox,
+    stream: Stream<'a>,
+    /// `window` and `flights` keep the requests in the same order.
+    window: Window,
+    flights: Vec<Flight<'a>>,
+    /// Ends when the window opens.
+    pause: Pin<Box<Sleep>>,
+    /// The peer's requests on the stream. They are answered in this order.
+    accepting: VecDeque<MaybeDone<BoxFuture<'a, Vec<Reply>>>>,
+}
 
-/// The timeout of one request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// A request in flight.
+struct Flight<'a> {
+    sent: Vec<(PartitionId, Sent)>,
+    sent_at: Instant,
+    awaits: Awaited<'a>,
+}
 
-/// How often followers are sent the commit index when there are no new entries.
-const TICK: Duration = Duration::from_millis(20);
+enum Awaited<'a> {
+    /// The replies on the stream.
+    Stream,
+    /// The replies to an RPC. There are none if it fails.
+    Rpc(BoxFuture<'a, Vec<Reply>>),
+    /// The report of the replicas that need a snapshot, after their replies.
+    Report(BoxFuture<'a, ()>),
+}
+
+impl Flight<'_> {
+    const fn is_on_stream(&self) -> bool {
+        matches!(self.awaits, Awaited::Stream)
+    }
+}
 
 impl Replication {
     /// Starts the task that empties the `outbox` for `node`.
-    pub(crate) fn start_sender(self: &Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
-        let sending = Box::pin(Arc::clone(self).send_to(node, outbox));
-        self.host
-            .tasks
-            .spawn_grouped(self.host.handle().supervise("send_to", sending));
+    pub(crate) fn start_sender(
+        self: Arc<Self>,
+        node: RaftId,
+        outbox: Arc<Outbox>,
+        offers: mpsc::Receiver<Offer>,
+    ) {
+        let host = Arc::clone(&self.host);
+        host.spawn_with_messages("send_to", async move {
+            let sender = Sender {
+                replication: &self,
+                node,
+                outbox: &outbox,
+                stream: Stream::new(&self.host, node, offers),
+                window: Window::default(),
+                flights: Vec::new(),
+                pause: Box::pin(sleep(REQUEST_TIMEOUT)),
+                accepting: VecDeque::new(),
+            };
+            sender.run().await;
+        });
+    }
+}
+
+impl<'a> Sender<'a> {
+    async fn run(mut self) {
+        loop {
+            poll_fn(|context| self.poll_until_due(context)).await;
+            // Calls that have already arrived can still add their operations to this request.
+            tokio::task::yield_now().await;
+            poll_fn(|context| {
+                self.send_request(context);
+                Poll::Ready(())
+            })
+            .await;
+        }
     }
 
-    async fn send_to(self: Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
-        // `window` and `exchanges` keep the requests in the same order.
-        let mut window = Window::default();
-        let mut exchanges = Vec::new();
+    /// Handles what arrives, until a request is due. The replies then wait for the write of that
+    /// request.
+    fn poll_until_due(&mut self, context: &mut Context<'_>) -> Poll<()> {
         loop {
-            tokio::select! {
-                biased;
-                (index, outcome) = take_finished(&mut exchanges) =>
-                    window.end(index, outcome, self.host.now()),
-                Some(()) = self.wait_until_due(&outbox, window.opens_at()) => {
-                    let (batch, size) = self.next_batch(node, &outbox, window.room());
-                    if !batch.is_empty() {
-                        window.begin(size, self.host.now());
-                        exchanges.push(Box::pin(self.exchange(node, &outbox, batch)));
-                    }
+            self.receive(context);
+            if self.poll_due(context).is_ready() {
+                return Poll::Ready(());
+            }
+            if self.flush(context).is_ok() {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    fn receive(&mut self, context: &mut Context<'_>) {
+        while self.receive_messages(context).is_err() {
+            self.abandon_stream();
+        }
+        self.poll_flights(context);
+    }
+
+    fn receive_messages(&mut self, context: &mut Context<'_>) -> Result<(), Ended> {
+        self.stream.poll_open(context)?;
+        while let Some(message) = self.stream.poll_receive(context)? {
+            match message {
+                Message::Appends(_) if self.accepting.len() >= REQUESTS_MAX as usize => {
+                    return Err(self.stream.end(&"the peer exceeds the window"));
+                }
+                Message::Appends(appends) => {
+                    let accepting = self.replication.accept_appends(appends).boxed();
+                    self.accepting.push_back(maybe_done(accepting));
+                }
+                Message::Replies(replies) => {
+                    let Some(index) = self.flights.iter().position(Flight::is_on_stream) else {
+                        return Err(self.stream.end(&"a response has no request"));
+                    };
+                    self.handle_replies(index, &replies);
                 }
             }
-            outbox.set_unresponsive_since(window.unresponsive_since());
+        }
+        for accepting in &mut self.accepting {
+            let _ = Pin::new(accepting).poll(context);
+        }
+        while let Some(first) = self.accepting.front_mut()
+            && let Some(replies) = Pin::new(first).take_output()
+        {
+            self.accepting.pop_front();
+            self.stream.push(|message| put_replies(message, &replies));
+        }
+        Ok(())
+    }
+
+    /// Ends the requests of a stream that has ended, in both directions.
+    fn abandon_stream(&mut self) {
+        self.accepting.clear();
+        while let Some(index) = self.flights.iter().position(Flight::is_on_stream) {
+            self.handle_replies(index, &[]);
         }
     }
 
-    /// Waits until `outbox` has partitions, and the window is open. Returns `None` if the window is
-    /// full.
-    async fn wait_until_due(&self, outbox: &Outbox, opens_at: Option<Instant>) -> Option<()> {
-        let opens_at = opens_at?;
-        outbox.due.filled().await;
-        let wait = opens_at.saturating_since(self.host.now());
+    fn flush(&mut self, context: &mut Context<'_>) -> Result<(), Ended> {
+        let oldest = self.flights.iter().find(|flight| flight.is_on_stream());
+        let oldest = oldest.map(|flight| flight.sent_at);
+        let flushed = self.stream.poll_flush(context, oldest);
+        flushed.inspect_err(|_| self.abandon_stream())
+    }
+
+    fn poll_flights(&mut self, context: &mut Context<'_>) {
+        let mut index = 0;
+        while let Some(flight) = self.flights.get_mut(index) {
+            if let Awaited::Rpc(replies) = &mut flight.awaits
+                && let Poll::Ready(replies) = replies.poll_unpin(context)
+            {
+                self.handle_replies(index, &replies);
+            } else if let Awaited::Report(report) = &mut flight.awaits
+                && report.poll_unpin(context).is_ready()
+            {
+                self.end(index, Outcome::Rejected, self.replication.host.now());
+            } else {
+                index += 1;
+            }
+        }
+    }
+
+    /// Ready when the outbox has partitions, and the window is open.
+    fn poll_due(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(opens_at) = self.window.opens_at() else {
+            return Poll::Pending;
+        };
+        std::task::ready!(self.outbox.due.poll_filled(context));
+        let wait = opens_at.saturating_since(self.replication.host.now());
         if wait.is_zero() {
-            // Yield, so that requests which have already arrived can still add their operations to
-            // this batch.
-            tokio::task::yield_now().await;
-        } else {
-            tokio::time::sleep(wait).await;
+            return Poll::Ready(());
         }
-        Some(())
+        self.pause.as_mut().reset(clock::deadline(wait));
+        self.pause.as_mut().poll(context)
     }
 
-    fn next_batch(
-        &self,
-        node: RaftId,
-        outbox: &Outbox,
-        room: BatchSize,
-    ) -> (Vec<Append>, BatchSize) {
-        let due = outbox.due.take(room.partitions);
+    fn send_request(&mut self, context: &mut Context<'_>) {
+        self.receive(context);
+        if self.poll_due(context).is_ready()
+            && let (batch, size) = self.next_batch()
+            && !batch.is_empty()
+        {
+            let sent_at = self.replication.host.now();
+            let sent = batch.iter().map(|append| (append.partition, append.sent()));
+            let flight = Flight {
+                sent: sent.collect(),
+                sent_at,
+                awaits: self.send(batch),
+            };
+            self.flights.push(flight);
+            self.window.begin(size, sent_at);
+            self.outbox
+                .set_unresponsive_since(self.window.unresponsive_since());
+        }
+        drop(self.flush(context));
+    }
+
+    fn next_batch(&self) -> (Vec<Append>, BatchSize) {
+        let room = self.window.room();
+        let due = self.outbox.due.take(room.partitions);
         let mut batch = Vec::with_capacity(due.len());
         let mut bytes = 0;
         for (index, &partition) in due.iter().enumerate() {
             if bytes >= room.bytes {
-                outbox.due.put_back(&due[index..]);
+                self.outbox.due.put_back(&due[index..]);
                 break;
             }
-            let next = self.partitions.peek(partition, |local| {
-                local
-                    .replica
-                    .next_append(partition, node, room.bytes - bytes)
+            self.replication.partitions.peek(partition, |local| {
+                let room = room.bytes - bytes;
+                if let Some(append) = local.replica.next_append(partition, self.node, room) {
+                    bytes += append.size();
+                    batch.push(append);
+                }
             });
-            if let Some(append) = next.flatten() {
-                bytes += append.size();
-                batch.push(append);
-            }
         }
         let partitions = batch.len();
         (batch, BatchSize { partitions, bytes })
     }
 
-    /// Sends `batch` to `node`, and gives the replies to the replicas.
-    async fn exchange(&self, node: RaftId, outbox: &Outbox, batch: Vec<Append>) -> Outcome {
-        let sent: Vec<(PartitionId, Sent)> = batch
-            .iter()
-            .map(|append| (append.partition, append.sent()))
-            .collect();
-        let sent_at = self.host.now();
-        let response = self
-            .peers
-            .request(node, &Request::Append(batch), REQUEST_TIMEOUT)
-            .await;
-        let replies = match response {
-            Ok(Response::Appended(replies)) if replies.len() == sent.len() => replies,
-            other => {
-                tracing::debug!(%node, ?other, "could not send entries");
-                for (partition, sent) in sent {
-                    self.partitions
-                        .peek(partition, |local| local.replica.handle_no_reply(node, sent));
-                    outbox.due.add([partition]);
+    fn send(&mut self, batch: Vec<Append>) -> Awaited<'a> {
+        if self.stream.is_open() {
+            self.stream.push(|message| put_appends(message, &batch));
+            return Awaited::Stream;
+        }
+        self.stream.open();
+        let peers = &self.replication.peers;
+        let node = self.node;
+        Awaited::Rpc(Box::pin(async move {
+            let request = Request::Append(batch);
+            match peers.request(node, &request, REQUEST_TIMEOUT).await {
+                Ok(Response::Appended(replies)) => replies,
+                other => {
+                    tracing::debug!(%node, ?other, "could not send entries");
+                    Vec::new()
                 }
-                return Outcome::Failed;
             }
-        };
+        }))
+    }
+
+    /// Gives the `replies` to the replicas of the request at `index`. The request has failed unless
+    /// there is one reply for each.
+    fn handle_replies(&mut self, index: usize, replies: &[Reply]) {
+        let replication = self.replication;
+        let Replication {
+            host, partitions, ..
+        } = replication;
+        let node = self.node;
+        let now = host.now();
+        let flight = &mut self.flights[index];
+        let sent = std::mem::take(&mut flight.sent);
+        if replies.len() != sent.len() {
+            for (partition, sent) in sent {
+                partitions.peek(partition, |local| local.replica.handle_no_reply(node, sent));
+                self.outbox.due.add([partition]);
+            }
+            return self.end(index, Outcome::Failed, now);
+        }
         // These partitions may have been queued again meanwhile. Remove them: `update` queues the
         // ones that still have something to send.
-        outbox
-            .due
-            .remove(sent.iter().map(|(partition, _)| *partition));
-        let now = self.host.now();
-        self.host
-            .handle()
-            .record_append(node, now.saturating_since(sent_at));
-        let mut need_snapshot = Vec::new();
+        let answered = sent.iter().map(|(partition, _)| *partition);
+        self.outbox.due.remove(answered);
+        host.handle()
+            .record_append(node, now.saturating_since(flight.sent_at));
+        let mut stranded = Vec::new();
         let mut outcome = Outcome::Accepted;
-        for ((partition, sent), reply) in sent.into_iter().zip(replies) {
+        for ((partition, sent), &reply) in sent.into_iter().zip(replies) {
             if matches!(reply, Reply::Later | Reply::Refused) {
                 outcome = Outcome::Rejected;
             }
-            let stranded = self.partitions.update(partition, |local| {
+            partitions.update(partition, |local| {
                 let epoch = local.replica.epoch();
-                let can_continue = local.replica.handle_reply(node, sent, reply, now);
-                if !can_continue {
-                    Some((partition, epoch, local.replica.applied()))
-                } else {
-                    None
+                if !local.replica.handle_reply(node, sent, reply, now) {
+                    tracing::debug!(%partition, %epoch, %node, "replica needs a snapshot");
+                    stranded.push((partition, epoch, local.replica.applied()));
                 }
             });
-            need_snapshot.extend(stranded.flatten());
         }
-        if need_snapshot.is_empty() {
-            return outcome;
+        if stranded.is_empty() {
+            return self.end(index, outcome, now);
         }
-        for (partition, epoch, _) in &need_snapshot {
-            tracing::debug!(%partition, %epoch, %node, "replica needs a snapshot");
-        }
-        self.report_lagging(self.announce_stranded(node, need_snapshot).await);
-        Outcome::Rejected
+        flight.awaits = Awaited::Report(Box::pin(async move {
+            replication.report_lagging(replication.announce_stranded(node, stranded).await);
+        }));
     }
 
-    /// The timer of the primaries: sends the commit index to followers, and reports lagging ones to
-    /// the control plane.
-    pub(crate) async fn tick_primaries(self: Arc<Self>) {
-        let mut health = LocalHealth::default();
-        loop {
-            self.partitions.any_active().await;
-            let counts_until = self.host.sleep_with_grace(TICK, &mut health).await;
-            let now = self.host.now();
-            let unresponsive_since = self.peers.unresponsive_since();
-            let mut lagging = Vec::new();
-            self.partitions.tick_active(|partition, replica| {
-                replica.trim(now);
-                let replicas = replica.take_lagging(&unresponsive_since, counts_until);
-                lagging.extend(
-                    replicas
-                        .into_iter()
-                        .map(|(epoch, node)| (partition, epoch, node)),
-                );
-            });
-            for (partition, epoch, node) in &lagging {
-                let is_silent = unresponsive_since.contains_key(node);
-                tracing::debug!(%partition, %epoch, %node, is_silent, "replica accepts no entries");
-            }
-            self.report_lagging(lagging);
-        }
+    fn end(&mut self, index: usize, outcome: Outcome, now: Instant) {
+        self.flights.remove(index);
+        self.window.end(index, outcome, now);
+        self.outbox
+            .set_unresponsive_since(self.window.unresponsive_since());
     }
-
-    /// Asks the control plane to remove `replicas` from the ISR.
-    fn report_lagging(&self, replicas: Vec<(PartitionId, Epoch, RaftId)>) {
-        if replicas.is_empty() {
-            return;
-        }
-        let now = self.host.now();
-        let mut lag_warned_at = self
-            .lag_warned_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if lag_warned_at.is_none_or(|at| now.saturating_since(at) >= WARN_INTERVAL) {
-            *lag_warned_at = Some(now);
-            tracing::warn!(
-                copies = replicas.len(),
-                "replicas are not accepting entries; asking to remove them from the ISR"
-            );
-        }
-        drop(lag_warned_at);
-        let host = Arc::clone(&self.host);
-        self.host.tasks.spawn(async move {
-            if let Err(error) = host.node().report_unreached(replicas).await {
-                tracing::debug!(%error, "could not report lagging replicas yet");
-            }
-        });
-    }
-
-    /// Tells `node` that its `replicas` cannot catch up from the logs of this primary. Returns the
-    /// replicas that `node` does not give up itself.
-    async fn announce_stranded(
-        &self,
-        node: RaftId,
-        mut replicas: Vec<(PartitionId, Epoch, Position)>,
-    ) -> Vec<(PartitionId, Epoch, RaftId)> {
-        let request = Request::Stranded(replicas.clone());
-        // A build without this request responds with an error.
-        let response = self.peers.request(node, &request, REQUEST_TIMEOUT).await;
-        if let Ok(Response::GivenUp(given_up)) = response {
-            replicas.retain(|(partition, ..)| !given_up.contains(partition));
-        }
-        replicas
-            .into_iter()
-            .map(|replica| (replica.0, replica.1, node))
-            .collect()
-    }
-}
-
-/// Waits until one of `futures` is complete, and removes it. `FuturesUnordered` would reschedule
-/// the task at each poll.
-async fn take_finished<F: Future>(futures: &mut Vec<Pin<Box<F>>>) -> (usize, F::Output) {
-    poll_fn(|context| {
-        for index in 0..futures.len() {
-            if let Poll::Ready(output) = futures[index].as_mut().poll(context) {
-                drop(futures.remove(index));
-                return Poll::Ready((index, output));
-            }
-        }
-        Poll::Pending
-    })
-    .await
 }

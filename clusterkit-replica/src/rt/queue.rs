@@ -1,15 +1,15 @@
 //! [`PartitionQueue`]: the partitions that have work for one background task.
 
+use std::future::poll_fn;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 
 use clusterkit::id::PartitionId;
-use tokio::sync::Notify;
 
 /// A round-robin queue of partitions without duplicates.
 #[derive(Debug, Default)]
 pub(crate) struct PartitionQueue {
     due: Mutex<Due>,
-    changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -19,6 +19,8 @@ struct Due {
     count: usize,
     /// The index of the next partition to take, so that all get their turn.
     next: usize,
+    /// The task that waits for a partition.
+    waker: Option<Waker>,
 }
 
 const WORD_BITS: usize = u64::BITS as usize;
@@ -70,20 +72,31 @@ impl PartitionQueue {
 
     pub(crate) fn add(&self, partitions: impl IntoIterator<Item = PartitionId>) {
         let mut due = self.due();
-        let was_empty = due.count == 0;
         for partition in partitions {
             due.insert(partition.index());
         }
-        if was_empty && due.count > 0 {
-            self.changed.notify_one();
+        if due.count > 0
+            && let Some(waker) = due.waker.take()
+        {
+            drop(due);
+            waker.wake();
         }
     }
 
     /// Waits until there are partitions. Only one task may wait.
     pub(crate) async fn filled(&self) {
-        while self.due().count == 0 {
-            self.changed.notified().await;
+        poll_fn(|context| self.poll_filled(context)).await;
+    }
+
+    pub(crate) fn poll_filled(&self, context: &Context<'_>) -> Poll<()> {
+        let mut due = self.due();
+        if due.count > 0 {
+            return Poll::Ready(());
         }
+        due.waker
+            .get_or_insert_with(|| context.waker().clone())
+            .clone_from(context.waker());
+        Poll::Pending
     }
 
     /// Takes at most `max` partitions.

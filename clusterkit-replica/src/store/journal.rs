@@ -26,7 +26,7 @@ impl Journal {
     /// Adds `write` to the journal. After an error, the journal must be discarded.
     pub(super) fn push(&mut self, write: &Write<impl Serialize>) -> Result<(), CodecError> {
         self.last_at = self.buffer.len();
-        let mut buffer = std::mem::take(&mut self.buffer);
+        let buffer = &mut self.buffer;
         buffer.put_u64_ne(write.position.epoch.0);
         buffer.put_u64_ne(write.position.seq);
         buffer.put_u64_ne(write.time.0);
@@ -34,7 +34,7 @@ impl Journal {
         let length_at = buffer.len();
         buffer.put_u64_ne(0);
         let record_at = buffer.len();
-        self.buffer = value::append("operation", &write.op, buffer)?;
+        value::append("operation", &write.op, buffer)?;
         let length = (self.buffer.len() - record_at) as u64;
         (&mut self.buffer[length_at..]).put_u64_ne(length);
         Ok(())

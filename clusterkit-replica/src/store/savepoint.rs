@@ -152,9 +152,9 @@ impl<T: State> Slot<T> {
         // The old state is dropped first, so that there are never three copies.
         let old = self.savepoint.take();
         let mut journal = old.map(|old| old.journal).unwrap_or_default();
-        let buffer = Vec::with_capacity(self.bytes + self.bytes / 8);
-        let encoding = || value::append("state", &self.state, buffer);
-        if let Ok(Ok(encoded)) = catch_unwind(AssertUnwindSafe(encoding)) {
+        let mut encoded = Vec::with_capacity(self.bytes + self.bytes / 8);
+        let encoding = || value::append("state", &self.state, &mut encoded);
+        if let Ok(Ok(())) = catch_unwind(AssertUnwindSafe(encoding)) {
             self.bytes = encoded.len();
             journal.clear(self.journal_max());
             let state = Saved::Encoded(encoded);

@@ -18,7 +18,8 @@ pub(crate) struct Record(Vec<u8>);
 
 /// As [`value::encode`].
 pub(crate) fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Record, CodecError> {
-    value::append(what, value, BUFFER.take()).map(Record)
+    let mut record = Record(BUFFER.take());
+    value::append(what, value, &mut record.0).map(|()| record)
 }
 
 impl std::ops::Deref for Record {

@@ -13,6 +13,7 @@ use clusterkit_http::api::Problem;
 use clusterkit_http::calls::CallRefusal;
 use futures_util::future::BoxFuture;
 
+use super::pace::Pace;
 use crate::error::Error;
 use crate::machine::AnyAnswer;
 use crate::machine::operation::InputHash;
@@ -27,7 +28,12 @@ pub(crate) struct Handler {
 
 pub(super) enum Kind {
     Command(Command),
-    Query(RunQuery),
+    Query(Query),
+}
+
+pub(super) struct Query {
+    pub(super) run: RunQuery,
+    pub(super) pace: Pace,
 }
 
 pub(super) struct Command {

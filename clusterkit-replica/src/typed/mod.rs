@@ -63,6 +63,7 @@ mod commands;
 mod handler;
 mod json;
 mod json_input;
+mod pace;
 mod queries;
 mod registry;
 mod server;

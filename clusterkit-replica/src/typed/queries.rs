@@ -1,5 +1,5 @@
-//! Runs the queries of a turn. Those that must wait, or whose store may block, become one read of
-//! the engine for each partition.
+//! Runs the queries of a turn. Those that must wait, are slow (`pace`), or whose store may block,
+//! become one read of the engine for each partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clusterkit_http::calls::CallRefusal;
 use futures_util::future::join_all;
 
-use super::handler::{Kind, catching, refusal};
+use super::handler::{Kind, Query, catching, refusal};
 use super::server::{Known, Turn, into_batches};
 use crate::engine::reads::Fresh;
 
@@ -28,15 +28,20 @@ impl Turn {
     fn answer_at_once(&self, queries: Vec<Known>) -> Vec<Known> {
         let mut room = self.replies.room();
         let mut waiting = Vec::new();
-        let reads = queries
-            .into_iter()
-            .map(|known| (known.request.partition, known));
+        let reads = queries.into_iter().map(|known| {
+            let is_quick = self.query(&known).pace.is_quick();
+            (is_quick.then_some(known.request.partition), known)
+        });
         self.engine.read_turn(
             reads,
             self.begun,
             |known| self.answer(known, &mut room),
             |known, answered| match answered {
-                Some((answer, ended)) => self.reply(&known, &[answer], ended),
+                Some((answer, ended)) => {
+                    let took = ended.saturating_since(self.begun);
+                    self.query(&known).pace.record_turn(took);
+                    self.reply(&known, &[answer], ended);
+                }
                 None => waiting.push(known),
             },
         );
@@ -55,7 +60,14 @@ impl Turn {
         while done < known.len() {
             let lent = Arc::clone(&shared);
             let view = move || Ok(lent.0.answer_all(&lent.1[done..]));
-            let answers = match turn.engine.read_blocking(partition, fresh, view).await {
+            let is_quick = |known: &Known| turn.query(known).pace.is_quick();
+            let engine = &turn.engine;
+            let answers = if known.iter().all(is_quick) && !engine.partitions().is_lent(partition) {
+                engine.read_blocking(partition, fresh, view).await
+            } else {
+                engine.read_on_pool(partition, fresh, view).await
+            };
+            let answers = match answers {
                 Ok(answers) => answers,
                 Err(error) => {
                     let refusal = refusal(&error);
@@ -84,10 +96,23 @@ impl Turn {
     /// Runs `queries` in order, and stops when the connection has no room for more answers.
     fn answer_all(&self, queries: &[Known]) -> Vec<Result<Bytes, CallRefusal>> {
         let mut room = self.replies.room();
-        let answers = queries
-            .iter()
-            .map_while(|known| self.answer(known, &mut room));
+        let host = self.engine.host();
+        let mut begun = host.now();
+        let answers = queries.iter().map_while(|known| {
+            let answer = self.answer(known, &mut room)?;
+            let ended = host.now();
+            let took = ended.saturating_since(std::mem::replace(&mut begun, ended));
+            self.query(known).pace.record_run(took);
+            Some(answer)
+        });
         answers.collect()
+    }
+
+    fn query(&self, known: &Known) -> &Query {
+        match &self.server.handler(known).kind {
+            Kind::Query(query) => query,
+            Kind::Command(_) => unreachable!("the request was resolved as a query"),
+        }
     }
 
     /// Runs one query, unless there is no `room` for its answer.
@@ -95,9 +120,7 @@ impl Turn {
         if *room == 0 {
             return None;
         }
-        let Kind::Query(run) = &self.server.handler(known).kind else {
-            unreachable!("the request was resolved as a query");
-        };
+        let run = &self.query(known).run;
         let (_, input) = known.request.calls().next().unwrap_or_default();
         let answer = catching(500, || run(self.place(known), input));
         *room = room.saturating_sub(answer.as_ref().map_or(0, Bytes::len));

@@ -14,8 +14,9 @@ use clusterkit_http::calls::CallRefusal;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::handler::{Command, Handler, Kind, Place, Prepared, refusal};
+use super::handler::{Command, Handler, Kind, Place, Prepared, Query, refusal};
 use super::json;
+use super::pace::Pace;
 use crate::engine::writes::FirstAnswer;
 use crate::error::Error;
 use crate::machine::AnyAnswer;
@@ -100,8 +101,9 @@ impl<S: Store<Answer: DeserializeOwned>> CallRegistry<S> {
 
     /// Serves the query `Q` with `run`, which gets the data of one partition.
     ///
-    /// If no store [may block](Store::is_blocking), `run` is called in the task of the client's
-    /// connection, and should be quick.
+    /// `run` is called on the pool for blocking work if a store [may block](Store::is_blocking), or
+    /// if the query has recently been slow. Otherwise it is called on a thread that also
+    /// replicates.
     pub fn query<Q: TypedQuery>(
         self,
         run: impl Fn(&S::View, Q) -> Q::Answer + Send + Sync + 'static,
@@ -129,7 +131,10 @@ impl<S: Store<Answer: DeserializeOwned>> CallRegistry<S> {
         self.handlers.push(Handler {
             name: Q::NAME,
             state: self.state,
-            kind: Kind::Query(Box::new(run)),
+            kind: Kind::Query(Query {
+                run: Box::new(run),
+                pace: Pace::default(),
+            }),
             call_json: json::query::<Q>,
         });
         self

@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::id::RaftId;
+use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_http::calls::CallService;
 use clusterkit_http::server::Handler;
+use clusterkit_http::stream::PeerStream;
 
 use crate::config::snapshots::Snapshots;
 use crate::rt::runtime::Runtimes;
@@ -38,6 +39,16 @@ pub trait Answerer: Send + Sync + 'static {
     }
 }
 
+/// The stream with one process of another member: see `node/streams.rs`.
+#[derive(Debug)]
+pub struct MemberStream {
+    /// The other member.
+    pub peer: RaftId,
+    pub(crate) incarnation: Incarnation,
+    /// This end of the stream.
+    pub messages: PeerStream,
+}
+
 /// The application's message handlers.
 #[derive(Clone, Default)]
 pub(crate) struct Answerers {
@@ -45,6 +56,8 @@ pub(crate) struct Answerers {
     /// Handles the requests of backups for replicated partitions.
     pub(crate) snapshots: Option<Arc<dyn Snapshots>>,
     pub(crate) calls: Option<Arc<dyn CallService>>,
+    /// Takes the streams that other members open.
+    pub(crate) streams: Option<Arc<dyn Fn(MemberStream) + Send + Sync>>,
 }
 
 impl Answerers {

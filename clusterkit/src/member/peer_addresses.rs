@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use clusterkit_core::member::joining::Peer;
 use clusterkit_core::node::Node;
 use clusterkit_core::state::ClusterState;
 use clusterkit_http::client::ClientLimits;
+use clusterkit_http::stream::PeerStream;
 #[cfg(feature = "grpc")]
 use clusterkit_http::transport::GrpcTransport;
 use clusterkit_http::transport::{FramedTransport, HttpTransport, PeerTransport};
@@ -106,6 +108,26 @@ impl Routes {
 
     pub(crate) fn take_failed(&self) -> BTreeSet<RaftId> {
         std::mem::take(&mut self.failed.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns whether the transport has streams. The others carry every message as an RPC.
+    pub(crate) const fn has_streams(&self) -> bool {
+        matches!(self.sender, Sender::Http(_))
+    }
+
+    pub(crate) async fn open_stream(
+        &self,
+        to: &PeerAddress,
+        offer: Bytes,
+        within: Duration,
+    ) -> Option<PeerStream> {
+        let Sender::Http(http) = &self.sender else {
+            return None;
+        };
+        let opened = http.open_stream(to, offer, within).await;
+        opened
+            .inspect_err(|error| tracing::debug!(%to, %error, "could not open a stream"))
+            .ok()
     }
 
     /// Returns the current process of `node` and where peers reach it, as far as known.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_base::tasks::TaskGroup;
 use clusterkit_core::alarm::AlarmKind;
 use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::control::ProposeError;
@@ -34,6 +35,12 @@ impl NodeHandle {
     #[must_use]
     pub const fn node(&self) -> &ClusterKit {
         &self.0
+    }
+
+    /// Returns an empty group for tasks on the runtime that serves messages and typed calls.
+    #[must_use]
+    pub fn message_tasks(&self) -> TaskGroup {
+        TaskGroup::on(self.0.inner.runtimes.messages.clone())
     }
 
     /// Waits until the last alarm of `kind` is committed, so that it would survive a crash. `kind`

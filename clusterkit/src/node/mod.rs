@@ -15,6 +15,7 @@ mod readiness;
 mod report;
 pub(crate) mod requests;
 pub(crate) mod status;
+mod streams;
 pub(crate) mod turn;
 mod versions;
 mod work;

@@ -129,6 +129,13 @@ impl Relays {
             .send_if_modified(|suspected| suspected.insert(member));
     }
 
+    /// Suspects the route to `member` if a request has `waited` too long for its response.
+    pub(crate) fn suspect_after(&self, member: RaftId, waited: Duration) {
+        if waited >= SUSPECT_AFTER {
+            self.suspect(member);
+        }
+    }
+
     /// Runs concurrently with a request to `to` over `relay`. Completes when that route has proven
     /// broken, and another route works.
     pub(crate) async fn bypassed(&self, to: RaftId, relay: Option<RaftId>) {

@@ -19,7 +19,7 @@ use crate::telemetry::logging;
 const THREADS: usize = 2;
 
 /// The maximum number of threads in the runtime for messages.
-const MESSAGE_THREADS_MAX: usize = 4;
+const MESSAGE_THREADS_MAX: usize = 16;
 
 thread_local! {
     /// Installs the application's tracing subscriber on a thread of the node while the thread runs.
@@ -31,8 +31,8 @@ thread_local! {
 pub(crate) struct Runtimes {
     /// The runtime of the node, which runs Raft, heartbeats, its server and its connections.
     pub(crate) node: Handle,
-    /// The runtime for the handlers of messages between applications, which include the followers
-    /// of `clusterkit-replica`.
+    /// The runtime for the handlers of messages between applications. `clusterkit-replica` also
+    /// replicates and serves its typed calls there.
     pub(crate) messages: Handle,
     /// The runtime of the application, which runs its hooks.
     pub(crate) program: Handle,

@@ -9,6 +9,7 @@ use clusterkit_http::calls::CallService;
 use clusterkit_http::server::{
     Handler, Request, RequestClass, Response, RunningServer, Server, ServerLimits,
 };
+use clusterkit_http::stream::AcceptStream;
 use tokio::runtime::Handle;
 
 use crate::config::memory::Pool;
@@ -120,7 +121,12 @@ impl Handler for NodeHandler {
 
     fn calls_on(&self, head: &Request) -> Option<(Arc<dyn CallService>, Handle)> {
         let service = self.api.call_service(head).ok()?;
-        Some((service, self.inner.runtimes.program.clone()))
+        // A command, its entries and their acknowledgements are then handled by one thread.
+        Some((service, self.inner.runtimes.messages.clone()))
+    }
+
+    fn takes_stream(&self, request: &Request) -> Option<AcceptStream> {
+        self.inner.takes_stream(request)
     }
 
     fn refuse(&self, status: u16, message: &str) -> Response {

@@ -46,7 +46,7 @@ const REQUESTS_MAX_BYTES: usize = 128 << 20;
 const ANSWERS_MAX_BYTES: usize = 32 << 20;
 
 /// How often the credentials of a connection are checked again.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An upgrade that the server has accepted.
 pub(super) struct PendingCalls {

@@ -7,6 +7,7 @@ use clusterkit_base::tasks::Execution;
 use clusterkit_core::id::{Epoch, PartitionId};
 
 use super::Options;
+use crate::config::handlers::MemberStream;
 use crate::config::memory::MemoryBudget;
 
 #[doc(hidden)]
@@ -39,6 +40,12 @@ impl Options {
     /// Serves the typed calls of the application.
     pub fn call_service(mut self, calls: impl clusterkit_http::calls::CallService) -> Self {
         self.answerers.calls = Some(Arc::new(calls));
+        self
+    }
+
+    /// Passes the streams that other members open to `accept`.
+    pub fn streams(mut self, accept: impl Fn(MemberStream) + Send + Sync + 'static) -> Self {
+        self.answerers.streams = Some(Arc::new(accept));
         self
     }
 
