@@ -16,11 +16,12 @@ use crate::engine::Engine;
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::Machine;
+use crate::partitions::local::LocalPartition;
 use crate::persist::restore::{expect_empty, restore};
 use crate::persist::wal::FILE;
 use crate::persist::writer::Disk;
-use crate::protocol::ReplicaState;
 use crate::protocol::condition::Flaw;
+use crate::protocol::{Mark, ReplicaState};
 use crate::store::StoreError;
 use crate::store::buffer::WriteBuffer;
 use clusterkit_core::collections::CollectTree as _;
@@ -224,8 +225,9 @@ impl Engine {
     /// Writes the WAL, and tells the replicas what is durable. Stops the node when the disk fails.
     async fn write_wal(self: Arc<Self>, disk: Arc<Disk>) {
         let partitions = Arc::clone(&self.partitions);
-        let on_durable = move |partition, mark| {
-            partitions.update(partition, |local| local.replica.handle_persisted(mark));
+        let on_durable = move |marks: BTreeMap<PartitionId, Mark>| {
+            let persisted = |local: &mut LocalPartition, mark| local.replica.handle_persisted(mark);
+            partitions.update_each(marks.into_iter(), persisted);
         };
         let host = Arc::clone(&self.host);
         let calls = Arc::clone(&self.machine.calls);

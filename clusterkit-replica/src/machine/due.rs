@@ -91,8 +91,8 @@ impl Due {
     }
 
     /// Sends the answer to the writer, which may have stopped waiting.
-    pub(crate) fn reply(self) {
-        if let Some((writer, answer)) = self.writer.zip(self.answer) {
+    pub(crate) fn reply(&mut self) {
+        if let Some((writer, answer)) = self.writer.take().zip(self.answer.take()) {
             writer.send(answer);
         }
     }

@@ -120,8 +120,13 @@ struct Record {
 }
 
 impl Halts {
+    /// Returns false if no replica has ever halted.
+    pub(crate) fn may_have_any(&self) -> bool {
+        self.has_had_any.load(Ordering::Acquire)
+    }
+
     pub(crate) fn get(&self, partition: PartitionId) -> Option<Halt> {
-        self.has_had_any.load(Ordering::Acquire).then(|| {
+        self.may_have_any().then(|| {
             self.replicas
                 .with_existing(partition, |record| record.halt.clone())
         })??
@@ -206,7 +211,7 @@ impl Halts {
     }
 
     pub(crate) fn is_retry_due(&self, partition: PartitionId) -> bool {
-        self.has_had_any.load(Ordering::Acquire)
+        self.may_have_any()
             && self
                 .replicas
                 .with_existing(partition, |record| record.is_retry_due)

@@ -89,7 +89,7 @@ pub(crate) struct Machine {
     pub(crate) has_applied: AtomicBool,
     /// The number of operations that this process has applied.
     pub(crate) operations: AtomicU64,
-    /// Notifies when `operations` has increased.
+    /// Notifies after operations were applied. `partitions` does that once for many entries.
     pub(crate) changed: Notify,
     pub(crate) bases: Bases,
     pub(crate) calls: Arc<Calls>,
@@ -520,7 +520,6 @@ impl Machine {
             self.states[state].applied.fetch_add(1, Ordering::Relaxed);
             self.operations.fetch_add(1, Ordering::Relaxed);
             self.has_applied.store(true, Ordering::Relaxed);
-            self.changed.notify_waiters();
         }
     }
 

@@ -12,7 +12,7 @@ pub(crate) mod stream;
 pub(crate) mod window;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use clusterkit::id::{Epoch, PartitionId, RaftId};
@@ -28,12 +28,14 @@ use crate::protocol::NotFollowed;
 /// A follow request that waits for the next batch, and the channel for its result: see `follows`.
 type QueuedFollow = (Follow, oneshot::Sender<Result<Epoch, NotFollowed>>);
 
+type Outboxes = BTreeMap<RaftId, Arc<Outbox>>;
+
 type StartSender = Box<dyn Fn(RaftId, Arc<Outbox>, mpsc::Receiver<Offer>) + Send + Sync>;
 
 pub(crate) struct Peers {
     host: Arc<Host>,
     start_sender: OnceLock<StartSender>,
-    outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
+    outboxes: Mutex<Outboxes>,
     follow_queues: Mutex<BTreeMap<RaftId, mpsc::Sender<QueuedFollow>>>,
 }
 
@@ -66,31 +68,38 @@ impl Peers {
         let _ = self.start_sender.set(Box::new(start));
     }
 
-    /// Calls `work` with the outbox for `node`, whose task runs from the first call on.
-    fn with_outbox(&self, node: RaftId, work: impl FnOnce(&Outbox)) {
-        let mut outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        work(outboxes.entry(node).or_insert_with(|| {
+    fn outboxes(&self) -> MutexGuard<'_, Outboxes> {
+        self.outboxes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the outbox for `node`, whose task runs from the first call on.
+    fn outbox<'a>(&self, outboxes: &'a mut Outboxes, node: RaftId) -> &'a Outbox {
+        outboxes.entry(node).or_insert_with(|| {
             let (outbox, offers) = Outbox::new();
             let outbox = Arc::new(outbox);
             let start = self.start_sender.get();
             let start = start.expect("invariant: the engine has set a sender");
             start(node, Arc::clone(&outbox), offers);
             outbox
-        }));
+        })
     }
 
-    /// Puts `partition` into the outbox for `node`.
-    pub(crate) fn schedule(&self, node: RaftId, partition: PartitionId) {
-        self.with_outbox(node, |outbox| outbox.due.add([partition]));
+    /// Puts `partition` into the outbox for each of `nodes`.
+    pub(crate) fn schedule(&self, nodes: impl Iterator<Item = RaftId>, partition: PartitionId) {
+        let mut outboxes = None;
+        for node in nodes {
+            let outboxes = outboxes.get_or_insert_with(|| self.outboxes());
+            self.outbox(outboxes, node).due.add([partition]);
+        }
     }
 
     pub(crate) fn offer(&self, node: RaftId, offer: Offer) {
-        self.with_outbox(node, |outbox| outbox.offer(offer));
+        self.outbox(&mut self.outboxes(), node).offer(offer);
     }
 
     /// Returns the peers with an outstanding request, and since when they have not responded.
     pub(crate) fn unresponsive_since(&self) -> BTreeMap<RaftId, Instant> {
-        let outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        let outboxes = self.outboxes();
         let peers = outboxes.iter();
         peers
             .filter_map(|(node, outbox)| Some((*node, outbox.unresponsive_since()?)))

@@ -50,15 +50,17 @@ struct Batch<'a> {
 impl LocalPartition {
     /// Returns whether a read that needs `position` may see the data.
     pub(crate) fn is_readable(&self, position: Position) -> bool {
-        self.condition().may_serve_reads()
-            && self.replica.is_assigned()
-            && self.replica.applied() >= position
+        self.may_serve_reads() && self.replica.is_assigned() && self.replica.applied() >= position
     }
 }
 
 impl Partitions {
     /// Returns the next entry to apply, and counts it as applied.
-    fn next_due(&self, partition: PartitionId, local: &mut LocalPartition) -> Option<Due> {
+    pub(super) fn next_due(
+        &self,
+        partition: PartitionId,
+        local: &mut LocalPartition,
+    ) -> Option<Due> {
         if !local.can_apply() || self.machine.failure().is_some() {
             return None;
         }
@@ -86,39 +88,36 @@ impl Partitions {
     }
 
     /// Records an entry that its store has applied, and acknowledges it.
-    fn complete(&self, partition: PartitionId, due: Due) {
-        self.machine.record(partition, &due);
+    fn complete(&self, partition: PartitionId, due: &mut Due) {
+        self.machine.record(partition, due);
         if let Some(disk) = &self.disk
-            && self.machine.must_log_answer(&due)
+            && self.machine.must_log_answer(due)
         {
-            disk.submit_answer(partition, &due);
+            disk.submit_answer(partition, due);
         }
         due.reply();
     }
 
-    /// Applies the committed entries of `local`, or queues them for a blocking store. Then releases
-    /// the in-flight writes that are complete.
-    pub(super) fn apply_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
-        if self.machine.is_blocking() {
-            self.queue_committed(partition, local);
-        } else {
-            let before = local.replica.applied();
-            while let Some(mut due) = self.next_due(partition, local) {
-                self.machine.apply(partition, &mut due);
-                if let Some(checked) = self.machine.checked(&due) {
-                    local.replica.record_result(checked);
-                }
-                if self.machine.is_torn(partition) {
-                    local.torn_by = Some(due.position);
-                    self.torn.add([partition]);
-                }
-                self.complete(partition, due);
-            }
-            if local.replica.applied() != before {
-                self.renew_timers(partition, local);
-            }
+    /// As [`Self::complete`], for a non-blocking store.
+    pub(super) fn record_applied(
+        &self,
+        partition: PartitionId,
+        local: &mut LocalPartition,
+        due: &mut Due,
+    ) {
+        if let Some(checked) = self.machine.checked(due) {
+            local.replica.record_result(checked);
         }
-        if !local.replica.is_primary() {
+        if self.machine.is_torn(partition) {
+            local.torn_by = Some(due.position);
+            self.torn.add([partition]);
+        }
+        self.complete(partition, due);
+    }
+
+    /// Releases the entries and the writes in flight that are complete, or never will be.
+    pub(super) fn release_completed(&self, partition: PartitionId, local: &mut LocalPartition) {
+        if !local.replica.is_primary() && local.timing.is_some() {
             self.set_timers(partition, local, Vec::new());
         }
         local.replica.trim_as_follower();
@@ -150,7 +149,7 @@ impl Partitions {
         self.set_timers(partition, local, timers);
     }
 
-    fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
+    pub(super) fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
         if !local.awaits_apply && local.can_apply() {
             local.awaits_apply = true;
             self.unapplied.add([partition]);
@@ -273,8 +272,12 @@ impl Partitions {
                 .iter()
                 .filter_map(|due| self.machine.checked(due)),
         );
-        for due in batch.entries {
-            self.complete(partition, due);
+        let has_operation = batch.entries.iter().any(|due| due.state.is_some());
+        for mut due in batch.entries {
+            self.complete(partition, &mut due);
+        }
+        if has_operation {
+            self.machine.changed.notify_waiters();
         }
         let timers = last.zip(batch.log_end);
         let timers = timers.map(|(last, log_end)| self.next_timers(partition, last, log_end));

@@ -29,7 +29,7 @@ const IN_FLIGHT_KEPT: usize = 16;
 
 /// The replica of one partition on this node, with its bookkeeping.
 pub(crate) struct LocalPartition {
-    id: PartitionId,
+    pub(crate) id: PartitionId,
     machine: Arc<Machine>,
     pub(crate) replica: ReplicaState,
     /// The version of the last view that the replica has seen.
@@ -39,6 +39,8 @@ pub(crate) struct LocalPartition {
     pub(super) inherited: Position,
     /// The approximate size of the replica's snapshot, in bytes.
     pub(crate) size: usize,
+    /// The number of replicas on the node, and the size, from which the log has its limits.
+    pub(super) limited_for: Option<(usize, usize)>,
     /// The number of members, in sync or not.
     members: u32,
     /// The operations that this primary has accepted and not completed yet, in their order.
@@ -110,6 +112,7 @@ impl LocalPartition {
             version: 0,
             min_in_sync: 1,
             size: 0,
+            limited_for: None,
             members: 1,
             in_flight: VecDeque::new(),
             cached_read_index: None,
@@ -171,18 +174,43 @@ impl LocalPartition {
         })
     }
 
+    /// Returns true if the replica has no flaw that keeps it from applying entries or serving
+    /// requests. Every call asks that, and this is quicker than the table of [`Condition`].
+    fn is_sound(&self) -> bool {
+        let is_sound = !self.is_restoring
+            && self.torn_by.is_none()
+            && self.hold.is_none()
+            && self.replica.mismatches().is_empty()
+            && !self.machine.halts.may_have_any();
+        // Another thread may halt the replica meanwhile.
+        debug_assert!(
+            !is_sound
+                || (self.condition().may_apply()
+                    && self.condition().may_lead()
+                    && self.condition().may_serve_reads())
+                || self.machine.halts.may_have_any(),
+            "a flaw is missing from the shortcut"
+        );
+        is_sound
+    }
+
     pub(crate) fn can_apply(&self) -> bool {
-        let condition = self.condition();
-        let is_retry = |flaw| flaw == Flaw::Halted && self.machine.halts.is_retry_due(self.id);
-        self.replica.can_apply()
-            && !self.is_lent
-            && Condition(|flaw| condition.has(flaw) && !is_retry(flaw)).may_apply()
+        let may_apply = || {
+            let condition = self.condition();
+            let is_retry = |flaw| flaw == Flaw::Halted && self.machine.halts.is_retry_due(self.id);
+            Condition(|flaw| condition.has(flaw) && !is_retry(flaw)).may_apply()
+        };
+        self.replica.can_apply() && !self.is_lent && (self.is_sound() || may_apply())
+    }
+
+    pub(super) fn may_serve_reads(&self) -> bool {
+        self.is_sound() || self.condition().may_serve_reads()
     }
 
     /// Fails if the condition of this replica makes it refuse the requests that only a primary can
     /// serve.
     pub(crate) fn check_may_lead(&self) -> Result<(), Error> {
-        if self.condition().may_lead() {
+        if self.is_sound() || self.condition().may_lead() {
             return Ok(());
         }
         if self.condition().has(Flaw::Suspect) || self.condition().has(Flaw::Diverged) {

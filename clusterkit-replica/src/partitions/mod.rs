@@ -20,10 +20,11 @@ mod reads;
 mod rebuild;
 pub(crate) mod time;
 mod timers;
+mod update;
 mod upgrades;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
@@ -36,12 +37,9 @@ use crate::host::Host;
 use crate::host::view::ClusterView;
 use crate::machine::Machine;
 use crate::net::Peers;
-use crate::persist::record::Change;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
-use crate::protocol::condition::Flaw;
-use crate::protocol::log::LogLimits;
 use crate::rt::queue::PartitionQueue;
 use crate::store::StoreError;
 
@@ -170,108 +168,6 @@ impl Partitions {
         (0..self.count()).map(PartitionId::from_index)
     }
 
-    /// Calls `work` with the replica of `partition`, under its current assignment. Afterwards
-    /// applies committed entries, and schedules WAL writes and replication. Returns `None` if there
-    /// is no such partition.
-    pub(crate) fn update<T>(
-        &self,
-        partition: PartitionId,
-        work: impl FnOnce(&mut LocalPartition) -> T,
-    ) -> Option<T> {
-        let mut work = Some(work);
-        let mut done = None;
-        self.update_with(partition, &mut |local| {
-            done = work.take().map(|work| work(local))
-        });
-        done
-    }
-
-    /// The body of [`Self::update`], which is compiled once for all callers.
-    fn update_with(&self, partition: PartitionId, work: &mut dyn FnMut(&mut LocalPartition)) {
-        let Some(slot) = self.slot(partition) else {
-            return;
-        };
-        let view = self.host.view();
-        let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_assigned = local.replica.is_assigned();
-        let quorum = local.replica.quorum();
-        local.observe(&view);
-        // This comes before `work`, which may be a write: a suspect replica must not accept one as
-        // the primary.
-        self.schedule_verdict(partition, &mut local);
-        let replicas = match (was_assigned, local.replica.is_assigned()) {
-            (false, true) => self.replica_count.fetch_add(1, Ordering::Relaxed) + 1,
-            (true, false) => self.replica_count.fetch_sub(1, Ordering::Relaxed) - 1,
-            _ => self.replica_count.load(Ordering::Relaxed),
-        };
-        local.replica.log_limits = LogLimits::new(self.machine.memory, replicas, local.size);
-        self.append_upgrades(partition, &mut local, &view);
-        work(&mut local);
-        // `work` may have made this replica the primary.
-        self.append_upgrades(partition, &mut local, &view);
-        self.apply_committed(partition, &mut local);
-        self.schedule_verdict(partition, &mut local);
-        local.replica.assert_positions();
-        local.condition().assert_fits(&local.replica);
-        if let Some(disk) = &self.disk {
-            let current = local.replica.quorum();
-            let change = if current != quorum {
-                Some(Change::Quorum(partition, current))
-            } else {
-                None
-            };
-            if std::mem::take(&mut local.defers_fsync) {
-                disk.stage(partition, &mut local.replica, change);
-            } else {
-                disk.submit(partition, &mut local.replica, change);
-            }
-        }
-        if local.replica.is_primary() && !local.is_active {
-            local.is_active = true;
-            self.active.add([partition]);
-        }
-        if !local.awaits_checkpoint && local.replica.needs_checkpoint() {
-            local.awaits_checkpoint = true;
-            self.uncheckpointed.add([partition]);
-        }
-        for follower in local.replica.followers_to_send() {
-            self.peers.schedule(follower, partition);
-        }
-        let needs_reconciliation = local.replica.needs_reconciliation();
-        let is_awaited = std::mem::take(&mut local.is_awaited);
-        drop(local);
-        if needs_reconciliation {
-            self.unreconciled.add([partition]);
-        }
-        if is_awaited {
-            slot.changed.notify_waiters();
-        }
-    }
-
-    /// Queues a replica with mismatches for `backup::verdict`. A replica that has become the
-    /// primary is not queued, because it has no peer to be compared with.
-    fn schedule_verdict(&self, partition: PartitionId, local: &mut LocalPartition) {
-        let Some(first) = local
-            .replica
-            .mismatches()
-            .first()
-            .map(|mismatch| mismatch.first)
-        else {
-            return;
-        };
-        let is_suspect = local.condition().has(Flaw::Suspect);
-        if local.replica.is_named_primary() {
-            local.replica.settle_mismatches(u64::MAX);
-            if is_suspect {
-                self.machine.halts.halt_diverged(partition, first);
-            }
-        } else if is_suspect {
-            self.suspected.add([partition]);
-        } else {
-            self.doubted.add([partition]);
-        }
-    }
-
     pub(crate) fn update_all(&self) {
         for partition in self.ids() {
             self.update(partition, |_| ());
@@ -395,9 +291,8 @@ impl Partitions {
                 let last = local.replica.last().seq;
                 let is_quiet = std::mem::replace(&mut local.ticked_seq, last) == last;
                 if is_quiet || notice == Notice::Now {
-                    for follower in local.replica.followers_to_notify() {
-                        self.peers.schedule(follower, partition);
-                    }
+                    self.peers
+                        .schedule(local.replica.followers_to_notify(), partition);
                 }
             });
         }

@@ -37,7 +37,7 @@ fn barrier(
     last_abandoned: &mut Option<u64>,
 ) -> Option<Option<Position>> {
     let replica = &local.replica;
-    let has_data = replica.is_established() && local.condition().may_serve_reads();
+    let has_data = replica.is_established() && local.may_serve_reads();
     let is_ready = replica.is_primary_in(epoch) && has_data && {
         let current = local.last_abandoned();
         replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))

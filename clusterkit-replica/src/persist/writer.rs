@@ -425,7 +425,7 @@ impl Disk {
         self: &Arc<Self>,
         host: Arc<Host>,
         calls: Arc<Calls>,
-        on_durable: impl Fn(PartitionId, Mark) + Send + Sync + 'static,
+        on_durable: impl Fn(BTreeMap<PartitionId, Mark>) + Send + Sync + 'static,
     ) {
         let disk = Arc::clone(self);
         let writing = async move {
@@ -460,7 +460,7 @@ impl Disk {
         &self,
         host: &Host,
         calls: &Calls,
-        on_durable: impl Fn(PartitionId, Mark),
+        on_durable: impl Fn(BTreeMap<PartitionId, Mark>),
     ) -> Result<(), StoreError> {
         let Batch {
             mut changes,
@@ -495,9 +495,7 @@ impl Disk {
             drop(self.written.send_replace(Ok(count)));
         }
         let written: usize = changes.into_iter().map(|change| change.size()).sum();
-        for (partition, mark) in marks {
-            on_durable(partition, mark);
-        }
+        on_durable(marks);
         let measure = || Ok((self.wal().available_space()?, self.wal().size()));
         let (available, wal) = self.on_file(calls, measure).await?;
         host.metrics.set_wal(wal);

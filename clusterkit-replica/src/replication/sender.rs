@@ -288,18 +288,19 @@ impl<'a> Sender<'a> {
             .record_append(node, now.saturating_since(flight.sent_at));
         let mut stranded = Vec::new();
         let mut outcome = Outcome::Accepted;
-        for ((partition, sent), &reply) in sent.into_iter().zip(replies) {
+        let answered = sent.iter().zip(replies);
+        let answered = answered.map(|((partition, sent), reply)| (*partition, (sent, *reply)));
+        partitions.update_each(answered, |local, (sent, reply)| {
             if matches!(reply, Reply::Later | Reply::Refused) {
                 outcome = Outcome::Rejected;
             }
-            partitions.update(partition, |local| {
-                let epoch = local.replica.epoch();
-                if !local.replica.handle_reply(node, sent, reply, now) {
-                    tracing::debug!(%partition, %epoch, %node, "replica needs a snapshot");
-                    stranded.push((partition, epoch, local.replica.applied()));
-                }
-            });
-        }
+            let epoch = local.replica.epoch();
+            if !local.replica.handle_reply(node, *sent, reply, now) {
+                let partition = local.id;
+                tracing::debug!(%partition, %epoch, %node, "replica needs a snapshot");
+                stranded.push((partition, epoch, local.replica.applied()));
+            }
+        });
         if stranded.is_empty() {
             return self.end(index, outcome, now);
         }

@@ -1,7 +1,6 @@
 //! [`Calls`]: the calls of the WAL and of the application's store that are in progress.
 //! `monitor::watchdog` finds those that hang.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
 
@@ -18,11 +17,12 @@ struct Table {
     ticks: u32,
     begun: u64,
     /// The oldest call comes first.
-    running: BTreeMap<u64, Running>,
+    running: Vec<Running>,
 }
 
 #[derive(Debug)]
 struct Running {
+    id: u64,
     what: &'static str,
     thread: ThreadId,
     /// The tick in which it began, or last made progress.
@@ -51,21 +51,19 @@ impl Calls {
         let since = table.ticks;
         let thread = THREAD.with(|id| *id);
         let id = table.begun;
-        table.running.insert(
+        table.running.push(Running {
             id,
-            Running {
-                what,
-                thread,
-                since,
-            },
-        );
+            what,
+            thread,
+            since,
+        });
         Call { calls: self, id }
     }
 
     /// Records that the calls on `threads` have made progress.
     pub(crate) fn note_progress(&self, threads: &[ThreadId]) {
         let table = &mut *self.table();
-        let busy = table.running.values_mut();
+        let busy = table.running.iter_mut();
         for call in busy.filter(|call| threads.contains(&call.thread)) {
             call.since = table.ticks;
         }
@@ -76,7 +74,7 @@ impl Calls {
         let mut table = self.table();
         let ticks = table.ticks;
         table.ticks = ticks.wrapping_add(1);
-        let (_, &Running { what, since, .. }) = table.running.first_key_value()?;
+        let &Running { what, since, .. } = table.running.first()?;
         Some((what, ticks.wrapping_sub(since)))
     }
 }
@@ -84,12 +82,13 @@ impl Calls {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         let table = &mut *self.calls.table();
-        let ended = table.running.remove(&self.id);
-        if let Some(mut oldest) = table.running.first_entry()
-            && (self.id < *oldest.key()
-                || ended.is_some_and(|ended| ended.what == oldest.get().what))
+        let index = table.running.iter().rposition(|call| call.id == self.id);
+        let index = index.expect("invariant: a call is listed until it ends");
+        let ended = table.running.remove(index);
+        if let Some(oldest) = table.running.first_mut()
+            && (index == 0 || ended.what == oldest.what)
         {
-            oldest.get_mut().since = table.ticks;
+            oldest.since = table.ticks;
         }
     }
 }
