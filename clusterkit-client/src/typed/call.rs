@@ -32,6 +32,9 @@ use crate::request_id::DEDUPLICATED_MAX;
 /// The size up to which the commands of a list are batched into one request.
 const REQUEST_BYTES: usize = 256 << 10;
 
+/// The initial capacity for one encoded call. Most calls need no more.
+const CALL_BYTES: usize = 192;
+
 /// The maximum length of a request id. In a list of commands, each command's index is appended to
 /// the id.
 const REQUEST_ID_MAX_BYTES: usize = 255;
@@ -235,7 +238,7 @@ impl<'a> TypedCall<'a> {
                 400,
                 "a query with a key reads only the partition of that key",
             )),
-            None => encode_call(value::encode("the input", query), None, None),
+            None => encode_call(&|call| value::append("the input", query, call), None, None),
         };
         let replies = self.scatter(Q::NAME, calls.map(Arc::from));
         replies.map(|(partition, replied)| (partition, first_answer(Q::NAME, false, replied)))
@@ -249,7 +252,11 @@ impl<'a> TypedCall<'a> {
     ) -> Prepared {
         let routed = self.route(key.map(AsRef::as_ref));
         let partition = routed.map_err(|refusal| (None, refusal))?;
-        let call = encode_call(value::encode("the input", input), id, self.origin);
+        let call = encode_call(
+            &|call| value::append("the input", input, call),
+            id,
+            self.origin,
+        );
         Ok((
             partition,
             call.map_err(|refusal| (Some(partition), refusal))?,
@@ -498,20 +505,12 @@ impl<'a> TypedCall<'a> {
 
 type Scattered = (PartitionId, Result<Replied, TypedCallError>);
 
-/// Returns the bytes of one call in a request.
+/// Returns the bytes of one call in a request. `put_input` appends the record of its input.
 fn encode_call(
-    input: Result<Vec<u8>, CodecError>,
+    put_input: &dyn Fn(&mut Vec<u8>) -> Result<(), CodecError>,
     id: Option<&str>,
     origin: Option<(u32, &str)>,
 ) -> Result<Vec<u8>, CallRefusal> {
-    let input = input.map_err(|error| CallRefusal::new(400, describe(&error)))?;
-    if input.len() > INPUT_MAX_BYTES {
-        let reason = format_args!(
-            "the input has {} bytes, must be at most {INPUT_MAX_BYTES}",
-            input.len()
-        );
-        return Err(CallRefusal::new(413, reason));
-    }
     if let Some(id) = id.filter(|id| !(1..=REQUEST_ID_MAX_BYTES + 2).contains(&id.trim().len())) {
         let limit = format_args!("1 to {REQUEST_ID_MAX_BYTES} printable ASCII characters");
         return Err(CallRefusal::new(
@@ -522,8 +521,14 @@ fn encode_call(
     let hashed = id.zip(origin);
     let hashed = hashed.map(|(id, (hash, caller))| format!("{}\0{hash}\0{caller}", id.trim()));
     let id = hashed.as_deref().or(id).unwrap_or_default().trim();
-    let mut call = Vec::with_capacity(8 + id.len() + input.len());
-    put_call(&mut call, id, &input);
+    let mut call = Vec::with_capacity(CALL_BYTES);
+    let length = put_call(&mut call, id, put_input);
+    let length = length.map_err(|error| CallRefusal::new(400, describe(&error)))?;
+    if length > INPUT_MAX_BYTES {
+        let reason =
+            format_args!("the input has {length} bytes, must be at most {INPUT_MAX_BYTES}");
+        return Err(CallRefusal::new(413, reason));
+    }
     Ok(call)
 }
 

@@ -5,7 +5,6 @@
 //! has moved, or when the node has been silent for the attempt timeout despite a ping. So a slow
 //! call on a healthy node may use its whole deadline.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use super::error::Failure;
 use super::lanes::CLIENT_MAX_BYTES;
 use super::sender::Tunnels;
+use super::slots::Slots;
 use crate::shared::Shared;
 
 /// An unused connection is closed after this time, before the node would close it.
@@ -49,6 +49,7 @@ pub(super) struct Connection {
 struct State {
     node: Arc<Node>,
     attempt_timeout: Duration,
+    check_interval: Duration,
     outbox: Arc<CallOutbox>,
     opened: SetOnce<Result<(), Failure>>,
     requests: Mutex<Requests>,
@@ -58,8 +59,7 @@ struct State {
 
 #[derive(Debug)]
 struct Requests {
-    waiting: BTreeMap<u32, Waiting>,
-    next_id: u32,
+    waiting: Slots<Waiting>,
     /// Whether the connection accepts no further requests.
     is_closing: bool,
     /// Whether a frame has arrived since the last check for silence.
@@ -87,11 +87,11 @@ impl Connection {
         let state = Arc::new(State {
             node,
             attempt_timeout,
+            check_interval: attempt_timeout.min(IDLE_TIMEOUT * CHECKS) / CHECKS,
             outbox: Arc::default(),
             opened: SetOnce::new(),
             requests: Mutex::new(Requests {
-                waiting: BTreeMap::new(),
-                next_id: 0,
+                waiting: Slots::new(),
                 is_closing: false,
                 has_heard: false,
                 checks_at: clock::now(),
@@ -143,20 +143,15 @@ impl Connection {
                 "the connection to {node} is closing or full"
             )));
         }
-        let first = requests.next_id;
-        for &partition in head.partitions {
-            let waiting = Waiting {
-                caller: callers(),
-                partition,
-                needs_primary: !matches!(head.mode, CallMode::Query(Some(_))),
-                sent_at,
-                deadline,
-            };
-            let id = requests.next_id;
-            requests.next_id = id.wrapping_add(1);
-            requests.waiting.insert(id, waiting);
-        }
-        let due = deadline.min(sent_at + state.check_interval());
+        let waiting = head.partitions.iter().map(|&partition| Waiting {
+            caller: callers(),
+            partition,
+            needs_primary: !matches!(head.mode, CallMode::Query(Some(_))),
+            sent_at,
+            deadline,
+        });
+        let first = requests.waiting.insert(waiting);
+        let due = deadline.min(sent_at + state.check_interval);
         if due < requests.checks_at {
             requests.checks_at = due;
             state.rescheduled.notify_one();
@@ -175,10 +170,6 @@ impl State {
         self.requests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn check_interval(&self) -> Duration {
-        self.attempt_timeout.min(IDLE_TIMEOUT * CHECKS) / CHECKS
-    }
-
     /// Passes the replies to their callers, until the connection ends.
     async fn exchange(&self, mut channel: CallChannel) -> std::io::Result<()> {
         let mut gathers = false;
@@ -192,7 +183,7 @@ impl State {
             while let Some(frame) = next {
                 match frame {
                     CallFrame::Message(id, message) => {
-                        if let Some(waiting) = requests.waiting.remove(&id) {
+                        if let Some(waiting) = requests.waiting.remove(id) {
                             let reply = CallReply::decode(message);
                             let failure = |(refusal, epoch)| Failure::of(refusal, epoch);
                             // The caller may have been dropped.
@@ -200,7 +191,7 @@ impl State {
                         }
                     }
                     CallFrame::Begin(id, length) => {
-                        if length <= REPLY_MAX_BYTES && requests.waiting.contains_key(&id) {
+                        if length <= REPLY_MAX_BYTES && requests.waiting.contains(id) {
                             channel.accept(id, length);
                         }
                     }
@@ -219,7 +210,7 @@ impl State {
     /// idle.
     async fn watch(&self, shared: &Shared) -> Failure {
         let node = &self.node.id;
-        let interval = self.check_interval();
+        let interval = self.check_interval;
         let mut publications = shared.publications();
         let mut heard_at = clock::now();
         let mut listens_at = clock::now();
@@ -289,9 +280,8 @@ impl State {
                 && (!is_live
                     || (waiting.needs_primary && now >= waiting.sent_at + self.attempt_timeout))
         };
-        let is_overdue =
-            |_: &u32, waiting: &mut Waiting| now >= waiting.deadline || has_moved(waiting);
-        for (_, waiting) in requests.waiting.extract_if(.., is_overdue) {
+        let is_overdue = |waiting: &Waiting| now >= waiting.deadline || has_moved(waiting);
+        for waiting in requests.waiting.remove_if(is_overdue) {
             let reason = format_args!("{} did not respond in time", node.id);
             drop(waiting.caller.send(Err(Failure::unknown(reason))));
         }
@@ -343,7 +333,7 @@ impl Drop for Driver {
     fn drop(&mut self) {
         let mut requests = self.state.requests();
         requests.is_closing = true;
-        for waiting in std::mem::take(&mut requests.waiting).into_values() {
+        for waiting in requests.waiting.remove_if(|_| true) {
             drop(waiting.caller.send(Err(self.failure.clone())));
         }
         drop(self.state.opened.set(Err(Failure::unsent(&self.failure))));

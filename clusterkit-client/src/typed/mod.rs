@@ -41,6 +41,7 @@ mod error;
 mod lanes;
 mod send;
 mod sender;
+mod slots;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -27,6 +27,10 @@ const PAYLOAD_MAX_BYTES: usize = 32 << 10;
 /// The free space for one read.
 const READ_BYTES: usize = 32 << 10;
 
+/// Small messages are copied out of the buffer together, up to this size. A message that is kept
+/// holds no more than that.
+const SHARED_BYTES: usize = 2 << 10;
+
 /// A buffer that has grown above this is freed after use.
 const KEPT_BYTES: usize = 256 << 10;
 
@@ -180,6 +184,8 @@ pub struct CallChannel {
     stream: BoxStream,
     outbox: Arc<CallOutbox>,
     input: BytesMut,
+    /// A copy of the whole messages at the beginning of `input`, which share this allocation.
+    copied: Bytes,
     output: BytesMut,
     /// The large messages that are arriving, each with its length.
     arriving: BTreeMap<u32, (usize, Vec<u8>)>,
@@ -194,6 +200,21 @@ impl fmt::Debug for CallChannel {
     }
 }
 
+/// Returns the first frames of `input` that are whole messages, at least one and otherwise at most
+/// [`SHARED_BYTES`].
+fn leading_messages(input: &[u8]) -> &[u8] {
+    let mut end = 0;
+    while let Some(&[WHOLE, _, _, _, _, ref length @ ..]) =
+        input[end..].first_chunk::<HEADER_BYTES>()
+        && let next = end + HEADER_BYTES + (u32::from_be_bytes(*length) as usize).min(input.len())
+        && next <= input.len()
+        && (end == 0 || next <= SHARED_BYTES)
+    {
+        end = next;
+    }
+    &input[..end]
+}
+
 fn invalid() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "an invalid frame")
 }
@@ -205,6 +226,7 @@ impl CallChannel {
             stream,
             outbox,
             input: BytesMut::new(),
+            copied: Bytes::new(),
             output: BytesMut::new(),
             arriving: BTreeMap::new(),
             unsent_max_bytes: usize::MAX,
@@ -289,8 +311,13 @@ impl CallChannel {
             return Ok(None);
         };
         let frame = match kind {
-            // A copy, so that a message that is kept does not hold the whole buffer.
-            WHOLE => CallFrame::Message(id, Bytes::copy_from_slice(payload)),
+            WHOLE => {
+                if self.copied.is_empty() {
+                    self.copied = Bytes::copy_from_slice(leading_messages(&self.input));
+                }
+                self.copied.advance(HEADER_BYTES);
+                CallFrame::Message(id, self.copied.split_to(length))
+            }
             BEGIN if length > PAYLOAD_MAX_BYTES => CallFrame::Begin(id, length),
             PART => match self.arriving.remove(&id) {
                 Some((length, mut message)) if message.len() + payload.len() <= length => {

@@ -98,10 +98,23 @@ impl CallHead<'_> {
 }
 
 /// Appends one call of a request: the caller's request id, which may be empty, and the encoded
-/// input.
-pub fn put_call(calls: &mut Vec<u8>, request_id: &str, input: &[u8]) {
+/// input that `put_input` appends. Returns the length of that input.
+///
+/// # Errors
+/// The error of `put_input`.
+pub fn put_call<E>(
+    calls: &mut Vec<u8>,
+    request_id: &str,
+    put_input: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+) -> Result<usize, E> {
     put_field(calls, request_id.as_bytes());
-    put_field(calls, input);
+    let length_at = calls.len();
+    calls.put_u32(0);
+    let input_at = calls.len();
+    put_input(calls)?;
+    let length = length(&calls[input_at..]);
+    calls[length_at..input_at].copy_from_slice(&length.to_be_bytes());
+    Ok(calls.len() - input_at)
 }
 
 fn length<T>(items: &[T]) -> u32 {
@@ -245,6 +258,8 @@ impl CallReply {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use clusterkit_base::testing::damaged;
 
     use super::*;
@@ -268,7 +283,7 @@ mod tests {
             partitions,
         }
         .encode(&mut message);
-        put_call(&mut calls, "id", b"input");
+        put_call(&mut calls, "id", |call| call.write_all(b"input")).unwrap();
         message.put_slice(&calls);
         let golden = b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\
             \0\0\0\x01\0\0\0\x09\0\0\0\x03set\0\0\0\0\0\0\0\x02id\0\0\0\x05input";
