@@ -217,10 +217,10 @@ pub trait Store: Send + Sync + 'static {
     }
 
     /// Returns whether calls may block, for example on a disk. The default is true: operations are
-    /// then applied in batches on a dedicated thread, and no call occupies a thread that runs async
-    /// tasks, except for the closure of [`Replica::read`](crate::Replica::read). Otherwise
-    /// [`Self::apply`] runs on whichever thread commits the operation, which is faster. The result
-    /// must never change.
+    /// then applied in batches on a pool of threads, in order within each partition. No call
+    /// occupies a thread that runs async tasks, except for the closure of
+    /// [`Replica::read`](crate::Replica::read). Otherwise [`Self::apply`] runs on whichever thread
+    /// commits the operation, which is faster. The result must never change.
     fn is_blocking(&self) -> bool {
         true
     }

@@ -117,6 +117,10 @@ impl Engine {
                 Arc::clone(&self.partitions).apply_batches(),
             );
         }
+        if self.partitions.applies_in_parallel() {
+            let adding = Arc::clone(&self.partitions).add_threads();
+            self.host.spawn_with_messages("add_threads", adding);
+        }
         if let Some(disk) = &self.disk {
             self.host
                 .spawn("write_wal", Arc::clone(&self).write_wal(Arc::clone(disk)));

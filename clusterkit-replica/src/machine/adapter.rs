@@ -246,7 +246,7 @@ impl<S: Store> Adapter<S> {
         let Action::Upgrade(to) = due.action else {
             return Ok(());
         };
-        let _call = self.calls.begin("Store::upgrade");
+        let _call = self.calls.begin_in_pool("Store::upgrade");
         self.set_last(partition, Some(due.position));
         let write = Write {
             version: due.version,
@@ -336,7 +336,7 @@ impl<S: Store> Adapter<S> {
         let Some(last) = writes.last() else {
             return Ok(());
         };
-        let _call = self.calls.begin("Store::apply_batch");
+        let _call = self.calls.begin_in_pool("Store::apply_batch");
         self.set_last(partition, Some(last.position));
         let answers = self.checked(self.store.apply_batch(partition, writes)?)?;
         let found = answers.len();

@@ -3,27 +3,22 @@
 //! A store that does not block is called under the lock of the replica, by whichever thread commits
 //! an entry.
 //!
-//! A blocking store is never called under that lock, because async tasks take it. A dedicated
-//! thread takes a batch from the log, where the batch counts as applied at once, and holds
+//! A blocking store is never called under that lock, because async tasks take it. A thread of the
+//! `pool` takes a batch from the log, where the batch counts as applied at once, and holds
 //! [`Locks::data`](super::Locks::data) until the store has applied it. So whoever holds that data
 //! lock in shared mode finds the store at the applied position.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::error::describe;
 use clusterkit::id::PartitionId;
 use clusterkit::internal::Pool;
-use clusterkit_base::tasks::run_on_thread;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
-use tokio::sync::RwLockWriteGuard;
 
 use crate::machine::Due;
 use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
 use crate::persist::compacted::unless_panic;
 use crate::position::Position;
+use crate::rt::ready::Exclusive;
 use crate::store::StoreError;
 
 /// The limits of a batch: it takes further operations while it is below both the byte limit and the
@@ -35,7 +30,7 @@ const BATCH_OPERATIONS: usize = 256;
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Entries of one partition that count as applied, on their way to a blocking store.
-struct Batch<'a> {
+struct Batch {
     partition: PartitionId,
     /// The applied position before these entries.
     after: Position,
@@ -44,7 +39,7 @@ struct Batch<'a> {
     /// The end of the log, if this node is the primary.
     log_end: Option<Position>,
     had_timer: bool,
-    _data: RwLockWriteGuard<'a, ()>,
+    _data: Exclusive,
 }
 
 impl LocalPartition {
@@ -152,7 +147,7 @@ impl Partitions {
     pub(super) fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
         if !local.awaits_apply && local.can_apply() {
             local.awaits_apply = true;
-            self.unapplied.add([partition]);
+            self.unapplied.add(partition);
         }
         // A primary counts no backlog, because the write budget already limits its log.
         let backlog = if local.awaits_apply && !local.replica.is_primary() {
@@ -179,35 +174,19 @@ impl Partitions {
         tokio::time::timeout(BACKLOG_TIMEOUT, shrunk).await.is_ok()
     }
 
-    /// Applies batches to a blocking store. Stops the node when the store fails.
-    pub(crate) async fn apply_batches(self: Arc<Self>) {
-        let partitions = Arc::clone(&self);
-        let applying = async move {
-            // A partition that waits for its lock does not delay the others.
-            let mut waiting = FuturesUnordered::new();
-            loop {
-                partitions.prepare_overflow().await;
-                let due = partitions.unapplied.take(usize::MAX).into_iter();
-                waiting.extend(due.map(|partition| partitions.take_batch(partition)));
-                tokio::select! {
-                    biased;
-                    Some(batch) = waiting.next() => {
-                        if let Err(error) = batch.and_then(|batch| partitions.apply_batch(batch)) {
-                            break describe(&*error);
-                        }
-                    }
-                    () = partitions.unapplied.filled() => {}
-                }
-                // A cancellation point, even if entries never stop coming.
-                tokio::task::yield_now().await;
-            }
+    /// Applies a batch of the next partition to a blocking store. Returns false if no partition is
+    /// queued.
+    pub(super) fn apply_next(&self) -> Result<bool, StoreError> {
+        let Some(partition) = self.unapplied.pop() else {
+            return Ok(false);
         };
-        let ended = run_on_thread(self.host.execution, "clusterkit-store", applying).await;
-        self.machine
-            .fail(ended.unwrap_or_else(|error| describe(&error)));
+        if let Some(exclusive) = self.unapplied.lock(partition, &self.locks(partition)?.data) {
+            self.apply_batch(self.take_batch(partition, exclusive))?;
+        }
+        Ok(true)
     }
 
-    async fn take_batch(&self, partition: PartitionId) -> Result<Batch<'_>, StoreError> {
+    fn take_batch(&self, partition: PartitionId, exclusive: Exclusive) -> Batch {
         let mut batch = Batch {
             partition,
             after: Position::START,
@@ -215,7 +194,7 @@ impl Partitions {
             bytes: 0,
             log_end: None,
             had_timer: false,
-            _data: self.locks(partition)?.data.write().await,
+            _data: exclusive,
         };
         self.update(partition, |local| {
             local.awaits_apply = false;
@@ -237,12 +216,12 @@ impl Partitions {
             };
             batch.had_timer = local.timing.is_some();
         });
-        Ok(batch)
+        batch
     }
 
     /// Applies `batch`, and acknowledges it.
-    fn apply_batch(&self, mut batch: Batch<'_>) -> Result<(), StoreError> {
-        let _applying = self.applying.lock();
+    fn apply_batch(&self, mut batch: Batch) -> Result<(), StoreError> {
+        let _applying = (!self.applies_in_parallel()).then(|| self.applying.lock());
         let partition = batch.partition;
         let applied = match unless_panic(|| {
             self.machine

@@ -16,6 +16,7 @@ pub(crate) mod fetched;
 mod flush;
 pub(crate) mod install;
 pub(crate) mod local;
+mod pool;
 mod reads;
 mod rebuild;
 pub(crate) mod time;
@@ -41,6 +42,7 @@ use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::rt::queue::PartitionQueue;
+use crate::rt::ready::Ready;
 use crate::store::StoreError;
 
 pub(crate) struct Partitions {
@@ -53,10 +55,10 @@ pub(crate) struct Partitions {
     /// The number of replicas on this node.
     replica_count: AtomicUsize,
     /// The partitions with entries for a blocking store.
-    unapplied: PartitionQueue,
+    unapplied: Arc<Ready>,
     /// Notifies that a write buffer may be due for a flush.
     unflushed: Notify,
-    /// Held while a blocking store applies a batch, and until the answers are submitted.
+    /// Held while a store with a write buffer applies a batch, and until the answers are submitted.
     applying: Mutex<()>,
     /// Held from the freeze of a write buffer to its flush.
     flushing: AsyncMutex<()>,
@@ -96,7 +98,7 @@ impl Partitions {
             peers: Arc::clone(peers),
             slots: OnceLock::new(),
             replica_count: AtomicUsize::new(0),
-            unapplied: PartitionQueue::default(),
+            unapplied: Arc::default(),
             unflushed: Notify::new(),
             applying: Mutex::new(()),
             flushing: AsyncMutex::new(()),

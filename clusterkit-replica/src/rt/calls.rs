@@ -25,6 +25,8 @@ struct Running {
     id: u64,
     what: &'static str,
     thread: ThreadId,
+    /// Whether it may wait in one queue with the other calls of its name.
+    may_queue: bool,
     /// The tick in which it began, or last made progress.
     since: u32,
 }
@@ -46,6 +48,16 @@ impl Calls {
     }
 
     pub(crate) fn begin(&self, what: &'static str) -> Call<'_> {
+        self.add(what, true)
+    }
+
+    /// Begins a call that others of its name overtake if it is slow, so that their end is no
+    /// progress of this one.
+    pub(crate) fn begin_in_pool(&self, what: &'static str) -> Call<'_> {
+        self.add(what, false)
+    }
+
+    fn add(&self, what: &'static str, may_queue: bool) -> Call<'_> {
         let mut table = self.table();
         table.begun += 1;
         let since = table.ticks;
@@ -55,6 +67,7 @@ impl Calls {
             id,
             what,
             thread,
+            may_queue,
             since,
         });
         Call { calls: self, id }
@@ -86,7 +99,7 @@ impl Drop for Call<'_> {
         let index = index.expect("invariant: a call is listed until it ends");
         let ended = table.running.remove(index);
         if let Some(oldest) = table.running.first_mut()
-            && (index == 0 || ended.what == oldest.what)
+            && (index == 0 || (oldest.may_queue && ended.what == oldest.what))
         {
             oldest.since = table.ticks;
         }
@@ -113,5 +126,15 @@ mod tests {
         assert_eq!(age_after(1), 10);
         calls.note_progress(&[thread::current().id()]);
         assert_eq!(age_after(1), 0);
+    }
+
+    #[test]
+    fn the_batches_of_other_partitions_do_not_hide_one_that_hangs() {
+        let calls = Calls::default();
+        let _hung = calls.begin_in_pool("apply_batch");
+        for age in 0..5 {
+            drop(calls.begin_in_pool("apply_batch"));
+            assert_eq!(calls.tick(), Some(("apply_batch", age)));
+        }
     }
 }

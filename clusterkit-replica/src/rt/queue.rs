@@ -99,6 +99,14 @@ impl PartitionQueue {
         Poll::Pending
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.due().count == 0
+    }
+
+    pub(crate) fn pop(&self) -> Option<PartitionId> {
+        self.due().pop().map(PartitionId::from_index)
+    }
+
     /// Takes at most `max` partitions.
     pub(crate) fn take(&self, max: usize) -> Vec<PartitionId> {
         let mut due = self.due();

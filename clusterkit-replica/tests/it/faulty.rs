@@ -74,6 +74,8 @@ pub(crate) struct Machine {
     /// Blocks the fsyncs of a compacted file, as long as that file has not replaced the WAL.
     pub(crate) compaction_fsync: Gate,
     pub(crate) apply: Gate,
+    /// Blocks only the operations of the partitions 0 and 1.
+    pub(crate) apply_in_two: Gate,
     pub(crate) restore: Gate,
     /// The bytes that were written to the WAL and to compacted files.
     pub(crate) wal_written: AtomicU64,
@@ -95,6 +97,7 @@ impl Machine {
             wal_fsync: Gate::default(),
             compaction_fsync: Gate::default(),
             apply: Gate::default(),
+            apply_in_two: Gate::default(),
             restore: Gate::default(),
             wal_written: AtomicU64::new(0),
             is_store_broken: AtomicBool::new(false),
@@ -287,6 +290,9 @@ impl Store for Faulty {
 
     fn apply(&self, partition: PartitionId, write: Write<Self::Op>) {
         self.0.apply.pass();
+        if partition.index() < 2 {
+            self.0.apply_in_two.pass();
+        }
         self.0.data.apply(partition, write);
     }
 

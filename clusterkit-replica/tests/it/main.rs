@@ -24,6 +24,7 @@ mod on_disk;
 mod pages;
 mod peers;
 mod policies;
+mod pool;
 mod programs;
 mod rejected;
 mod restart;

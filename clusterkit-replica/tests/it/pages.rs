@@ -156,25 +156,30 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     node.shutdown().await;
 }
 
+/// The most threads that apply operations.
+const THREADS: u32 = 16;
+
 /// Sends `each` writes of 800,000 bytes to each of `partitions` while the store hangs. Returns how
 /// many of them get no write budget.
 fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Texts>)) -> usize {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
     let own = runtime();
     let directory = tempfile::tempdir().unwrap();
-    let barrier = Arc::new(Barrier::new(2));
-    let options = Options::new("node-1", "127.0.0.1:0").partitions(partitions + 1);
+    let barrier = Arc::new(Barrier::new(THREADS as usize + 1));
+    let options = Options::new("node-1", "127.0.0.1:0").partitions(partitions + THREADS);
     let store = Texts(Mutex::default(), Some(Arc::clone(&barrier)));
     let node = Replica::start(options.data_dir(directory.path()), store);
     let node = own.block_on(node).unwrap();
-    for partition in (0..=partitions).map(PartitionId) {
+    for partition in (0..partitions + THREADS).map(PartitionId) {
         own.block_on(node.write(partition, String::new())).unwrap();
     }
-    // One thread applies the operations of all partitions.
-    let blocking = node.write(PartitionId(partitions), String::from("block"));
-    let blocking = async { assert_matches!(blocking.await, Err(Error::Unknown { .. })) };
+    // Each of these partitions keeps one thread.
+    let blocking = join_all((partitions..partitions + THREADS).map(async |number| {
+        let blocked = node.write(PartitionId(number), String::from("block")).await;
+        assert_matches!(blocked, Err(Error::Unknown { .. }));
+    }));
     let writes = (0..partitions * each).map(|at| node.write(PartitionId(at % partitions), text(0)));
-    let ((), writes) = runtime().block_on(join(blocking, async {
+    let (_, writes) = runtime().block_on(join(blocking, async {
         let blocked = Arc::clone(&barrier);
         tokio::task::spawn_blocking(move || blocked.wait())
             .await
