@@ -41,6 +41,7 @@
 pub(crate) mod checks;
 pub(crate) mod condition;
 mod follower;
+mod followers;
 #[cfg(test)]
 mod formats;
 pub(crate) mod log;

@@ -8,6 +8,7 @@ use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{Epoch, RaftId};
 use clusterkit_core::planted;
 
+use super::followers::Followers;
 use super::log::Entry;
 use super::metadata::Assignment;
 use super::state::{PrimaryState, Progress, ReplicaState};
@@ -36,7 +37,7 @@ impl ReplicaState {
         primary
             .followers
             .iter()
-            .filter(|(node, progress)| self.is_required(**node, progress))
+            .filter(|(node, progress)| self.is_required(*node, progress))
             .map(|(_, progress)| progress.match_seq)
             .fold(self.durable_seq(), u64::min)
     }
@@ -118,7 +119,7 @@ impl ReplicaState {
             noop_seq: self.log.last().seq + 1,
             inherited_seq,
             may_be_lost,
-            followers: BTreeMap::new(),
+            followers: Followers::new(),
             pins: BTreeMap::new(),
             quorum_writes: None,
         }));
@@ -179,12 +180,11 @@ impl PrimaryState {
     /// stage.
     fn update_followers(&mut self, assignment: &Assignment) {
         for &node in &assignment.promotable {
-            let progress = self.followers.entry(node).or_insert_with(|| {
-                Box::new(Progress {
-                    next_seq: self.noop_seq,
-                    ..Progress::default()
-                })
-            });
+            let first = Progress {
+                next_seq: self.noop_seq,
+                ..Progress::default()
+            };
+            let progress = self.followers.get_or_insert(node, first);
             progress.is_admitted = false;
             progress.stage = None;
         }
@@ -192,9 +192,9 @@ impl PrimaryState {
             .retain(|node, _| assignment.catching_up.contains_key(node));
         self.followers.retain(|node, progress| {
             // A replica with a new stage must send a new `Follow` request.
-            let stage = assignment.catching_up.get(node);
+            let stage = assignment.catching_up.get(&node);
             let is_catching_up = stage.is_some() && progress.stage.as_ref() == stage;
-            is_catching_up || assignment.promotable.contains(node)
+            is_catching_up || assignment.promotable.contains(&node)
         });
     }
 }

@@ -34,11 +34,11 @@ impl ReplicaState {
         max_bytes: usize,
     ) -> Option<Append> {
         planted!(AckBeforeCopies if self.is_established() =>
-            self.primary.as_ref()?.followers.get(&node)?.stage?);
+            self.primary.as_ref()?.followers.get(node)?.stage?);
         let quorum = self.own_quorum();
         let last_hashed = self.last_hashed();
         let primary = self.primary.as_mut()?;
-        let progress = primary.followers.get_mut(&node)?;
+        let progress = primary.followers.get_mut(node)?;
         let after = self.log.position(progress.sends_after()?)?;
         let entries = self.log.slice(after.seq, max_bytes);
         let is_pipelined = progress.in_flight > 0;
@@ -79,7 +79,7 @@ impl ReplicaState {
             .primary
             .as_mut()
             .filter(|primary| primary.epoch == sent.epoch);
-        if let Some(progress) = primary.and_then(|primary| primary.followers.get_mut(&node)) {
+        if let Some(progress) = primary.and_then(|primary| primary.followers.get_mut(node)) {
             // The request may have been sent before this `Progress` was created, so the count
             // saturates.
             progress.in_flight = progress.in_flight.saturating_sub(1);
@@ -112,7 +112,7 @@ impl ReplicaState {
         };
         // A late reply from an earlier stage says nothing about this one: the follower may have
         // lost its log since.
-        let progress = primary.followers.get_mut(&node);
+        let progress = primary.followers.get_mut(node);
         let Some(progress) = progress.filter(|progress| progress.stage == sent.stage) else {
             return true;
         };
@@ -160,8 +160,8 @@ impl ReplicaState {
         // The threshold is the no-op entry even while that is not committed, because this primary
         // may need this very follower to commit it.
         let caught_up_at = self.commit.max(self.applied.seq).max(primary.noop_seq);
-        for (node, progress) in &mut primary.followers {
-            let may_join = progress.stage.is_some() && self.assignment.bypassed != Some(*node);
+        for (node, progress) in primary.followers.iter_mut() {
+            let may_join = progress.stage.is_some() && self.assignment.bypassed != Some(node);
             progress.is_awaited &= may_join;
             progress.is_admitted |= may_join && progress.match_seq >= caught_up_at;
         }
@@ -182,8 +182,8 @@ impl ReplicaState {
     pub(crate) fn drop_bypassed(&mut self) {
         if let Some(primary) = &mut self.primary {
             primary.followers.retain(|node, progress| {
-                Some(*node) != self.assignment.bypassed
-                    || progress.is_required(*node, &self.assignment)
+                Some(node) != self.assignment.bypassed
+                    || progress.is_required(node, &self.assignment)
             });
         }
     }
@@ -219,18 +219,21 @@ impl ReplicaState {
         &'a self,
         predicate: impl Fn(&Progress) -> bool + 'a,
     ) -> impl Iterator<Item = RaftId> + 'a {
-        self.primary
+        let followers = self
+            .primary
             .iter()
-            .flat_map(|primary| &primary.followers)
-            .filter(move |(_, progress)| predicate(progress))
-            .map(|(node, _)| *node)
+            .flat_map(|primary| primary.followers.iter());
+        followers.filter_map(move |(node, progress)| predicate(progress).then_some(node))
     }
 
     /// Returns each follower with the number of entries that it has not acknowledged.
     pub(crate) fn lags(&self) -> impl Iterator<Item = (RaftId, u64)> + '_ {
         let last = self.log.last().seq;
-        let followers = self.primary.iter().flat_map(|primary| &primary.followers);
-        followers.map(move |(node, progress)| (*node, last.saturating_sub(progress.next_seq - 1)))
+        let followers = self
+            .primary
+            .iter()
+            .flat_map(|primary| primary.followers.iter());
+        followers.map(move |(node, progress)| (node, last.saturating_sub(progress.next_seq - 1)))
     }
 
     /// Returns whether this replica needs no timer: it has no follower to notify or report, and no
@@ -256,8 +259,8 @@ impl ReplicaState {
             return Vec::new();
         };
         let mut lagging = Vec::new();
-        for (node, progress) in &mut primary.followers {
-            let timeout = if self.assignment.is_slow || self.assignment.slow == Some(*node) {
+        for (node, progress) in primary.followers.iter_mut() {
+            let timeout = if self.assignment.is_slow || self.assignment.slow == Some(node) {
                 SLOW_LAG_TIMEOUT
             } else {
                 LAG_TIMEOUT
@@ -266,14 +269,14 @@ impl ReplicaState {
             planted!(AckBeforeCopies if progress.match_seq < last =>
                 progress.rejecting_since.get_or_insert(now));
             let is_stuck = unresponsive_since
-                .get(node)
+                .get(&node)
                 .copied()
                 .is_some_and(has_expired)
                 || progress.rejecting_since.is_some_and(has_expired);
             // A follower that was admitted before its bypass began is reported too, because only a
             // new stage ends that admission.
-            let is_unwanted = progress.is_admitted && self.assignment.bypassed == Some(*node);
-            if progress.is_required(*node, &self.assignment)
+            let is_unwanted = progress.is_admitted && self.assignment.bypassed == Some(node);
+            if progress.is_required(node, &self.assignment)
                 && progress.match_seq < last
                 && (is_stuck || is_unwanted)
                 && progress
@@ -281,7 +284,7 @@ impl ReplicaState {
                     .is_none_or(|at| now.saturating_since(at) >= LAG_TIMEOUT)
             {
                 progress.reported_at = Some(now);
-                lagging.push((primary.epoch, *node));
+                lagging.push((primary.epoch, node));
             }
         }
         lagging
@@ -306,8 +309,8 @@ impl ReplicaState {
             .find(|position| self.log.position(position.seq) == Some(*position))
             .ok_or(NotFollowed::NeedsData)?;
         primary.pins.remove(&node);
-        let known = primary.followers.get(&node);
-        let progress = Box::new(Progress {
+        let known = primary.followers.get(node);
+        let progress = Progress {
             next_seq: shared.seq + 1,
             match_seq: shared.seq,
             stage: Some(stage),
@@ -316,12 +319,13 @@ impl ReplicaState {
             is_admitted: known
                 .is_some_and(|progress| progress.stage == Some(stage) && progress.is_admitted),
             ..Progress::default()
-        });
+        };
         // A joining node that has reported that it is in sync is required, whatever it says now.
         let is_promotable = self.assignment.promotable.contains(&node);
-        match primary.followers.get_mut(&node) {
+        match primary.followers.get_mut(node) {
             Some(known) if is_promotable => known.next_seq = known.next_seq.min(progress.next_seq),
-            _ => drop(primary.followers.insert(node, progress)),
+            Some(known) => *known = progress,
+            None => _ = primary.followers.get_or_insert(node, progress),
         }
         Ok(primary.epoch)
     }
@@ -378,12 +382,14 @@ impl ReplicaState {
         let Some(primary) = &mut self.primary else {
             return;
         };
-        primary.pins.retain(|_, (_, expires_at)| now < *expires_at);
+        if !primary.pins.is_empty() {
+            primary.pins.retain(|_, (_, expires_at)| now < *expires_at);
+        }
         if self.log.size() > self.log_limits.retained {
             // Followers that are not required must start over with a snapshot.
             primary
                 .followers
-                .retain(|node, progress| progress.is_required(*node, &self.assignment));
+                .retain(|node, progress| progress.is_required(node, &self.assignment));
             primary.pins.clear();
         }
         let replicated = primary
@@ -397,7 +403,7 @@ impl ReplicaState {
                 .followers
                 .iter()
                 .all(|(node, progress)| progress.stage.is_some()
-                    || self.assignment.promotable.contains(node)),
+                    || self.assignment.promotable.contains(&node)),
             "a follower is neither promotable nor catching up"
         );
         self.log.trim(unneeded, self.log_limits);

@@ -202,7 +202,7 @@ impl ReplicaState {
             self.assignment.bypassed == Some(*node)
                 && primary
                     .followers
-                    .get(node)
+                    .get(*node)
                     .is_none_or(|progress| !progress.is_required(*node, &self.assignment))
         };
         if !is_next
@@ -214,7 +214,7 @@ impl ReplicaState {
         let followers = primary
             .followers
             .iter()
-            .filter_map(|(node, progress)| (!is_bypassed(node)).then_some(progress));
+            .filter_map(|(node, progress)| (!is_bypassed(&node)).then_some(progress));
         let mut lacking = followers
             .clone()
             .filter(|progress| progress.match_seq < seq);

@@ -9,6 +9,7 @@ use clusterkit_core::planted;
 use clusterkit_core::time::Instant;
 
 use super::checks::Checks;
+use super::followers::Followers;
 use super::log::{Entry, Log, LogLimits};
 use super::metadata::{Assignment, Checkpoint, Quorum};
 use crate::position::Position;
@@ -55,9 +56,7 @@ pub(super) struct PrimaryState {
     pub(super) inherited_seq: u64,
     /// The uncommitted entries that were written with `Ack::Primary`.
     pub(super) may_be_lost: BTreeSet<u64>,
-    /// The progress is boxed, because even the smallest `BTreeMap` allocates room for eleven
-    /// values.
-    pub(super) followers: BTreeMap<RaftId, Box<Progress>>,
+    pub(super) followers: Followers<Progress>,
     /// For each node that is fetching a snapshot: the entry after which it needs the log, and when
     /// that pin expires.
     pub(super) pins: BTreeMap<RaftId, (u64, Instant)>,
