@@ -51,7 +51,7 @@ impl Engine {
         let mut view = Some(view);
         let found = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
             // The lock is held, so the replica cannot be deleted between the check and the read.
-            view.take_if(|_| local.is_readable(position))
+            view.take_if(|_| local.is_readable(position) && !local.is_lent)
                 .map(|view| view())
         });
         let found = found.await.unwrap_or(Err(Error::TooOld { partition }));
@@ -61,7 +61,7 @@ impl Engine {
     /// Serves those of the `reads` that need not wait, at [`Fresh::Latest`] and with two proofs of
     /// the lease for all of them. A read without a partition is skipped. `view` reads the stores,
     /// and may decline. `end` is called for each read, with the result of `view` and the time if
-    /// that result may be sent. Otherwise the read needs [`Self::read_blocking`].
+    /// that result may be sent. Otherwise the read needs [`Self::read_on_pool`].
     pub(crate) fn read_turn<R, T>(
         &self,
         reads: impl ExactSizeIterator<Item = (Option<PartitionId>, R)>,
@@ -73,22 +73,16 @@ impl Engine {
         let cluster = self.host.view();
         let may_read_here = !self.machine.is_blocking() && !cluster.awaits_restore();
         let before = may_read_here.then(|| handle.prove()).flatten();
-        let mut passed = None;
         let viewed = Vec::from_iter(reads.map(|(partition, read)| {
             let mut try_view = || {
                 let partition = partition?;
                 let token = before.as_ref()?.token_for_new_work(partition)?;
-                // One barrier serves all reads of a partition, because they have arrived together.
-                let partitions = &self.partitions;
-                if passed != Some(partition)
-                    && !partitions.is_past_barrier(partition, token.epoch(), cluster.version())
-                {
-                    return None;
-                }
-                passed = Some(partition);
-                let work = handle.begin_read(token, begun);
-                let found = work.timed(|| view(&read));
-                Some((work, found))
+                self.partitions
+                    .view_past_barrier(&token, cluster.version(), || {
+                        let work = handle.begin_read(token, begun);
+                        let found = work.timed(|| view(&read));
+                        (work, found)
+                    })
             };
             let viewed = try_view();
             (read, viewed)
@@ -142,7 +136,17 @@ impl Engine {
                 partitions.between_operations(partition, is_readable, |is_so| is_so.then(view));
             viewed.flatten().unwrap_or(Err(Error::TooOld { partition }))
         };
-        let view = |shared| self.view_on_pool(shared, view);
+        let view = async |shared| {
+            let locks = self.partitions.locks(partition).map_err(Error::Store)?;
+            let queued = Arc::clone(&locks.queries).lock_owned();
+            let turn = tokio::time::timeout(WAIT_TIMEOUT, queued).await;
+            let turn = turn.map_err(|_| Error::TooOld { partition })?;
+            let view = move || {
+                let _turn = turn;
+                view()
+            };
+            self.view_on_pool(shared, view).await
+        };
         Box::pin(self.read_shared(partition, fresh, view)).await
     }
 

@@ -71,7 +71,7 @@ pub(crate) struct LocalPartition {
     pub(super) is_awaited: bool,
     /// Whether another thread reads a non-blocking store, so that no entry may be applied: see
     /// `Partitions::between_operations`.
-    pub(super) is_lent: bool,
+    pub(crate) is_lent: bool,
     /// Whether the partition is in `Partitions::uncheckpointed`.
     pub(super) awaits_checkpoint: bool,
     /// Whether the entries of the current update wait for `Partitions::flushed`, so that a request

@@ -330,6 +330,9 @@ pub(crate) struct Locks {
     pub(crate) replacing: Arc<AsyncMutex<()>>,
     /// Held exclusively while the store is behind the applied position: see `apply`.
     pub(crate) data: Arc<RwLock<()>>,
+    /// Queues the slow queries of a state in memory, so that they wait without a thread of the
+    /// pool.
+    pub(crate) queries: Arc<AsyncMutex<()>>,
     /// Held while the replica is lent, so that entries are applied between two borrowers.
     lending: Mutex<()>,
 }

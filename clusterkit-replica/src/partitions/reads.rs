@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use clusterkit::cluster::UnixMillis;
 use clusterkit::id::{Epoch, PartitionId};
+use clusterkit::ownership::OwnershipToken;
 use tokio::sync::OwnedRwLockReadGuard;
 
 use crate::error::Error;
@@ -71,18 +72,21 @@ impl Partitions {
         applied.await.flatten().ok_or(Error::TooOld { partition })
     }
 
-    /// Returns whether [`Self::read_barrier`] would succeed at once, under the view `version`, and
-    /// the replica is not lent.
-    pub(crate) fn is_past_barrier(
+    /// Calls `view` if [`Self::read_barrier`] would succeed at once, under the view `version`. The
+    /// replica is locked and not lent meanwhile, so `view` waits for no other reader of the store.
+    pub(crate) fn view_past_barrier<T>(
         &self,
-        partition: PartitionId,
-        epoch: Epoch,
+        token: &OwnershipToken,
         version: u64,
-    ) -> bool {
-        matches!(
-            self.pass_barrier(partition, epoch, version, &mut None),
-            Ok(Some(_))
-        )
+        view: impl FnOnce() -> T,
+    ) -> Option<T> {
+        self.peek(token.partition(), |local| {
+            let is_past = local.version >= version
+                && !local.is_lent
+                && local.check_may_lead().is_ok()
+                && matches!(barrier(local, token.epoch(), &mut None), Some(Some(_)));
+            is_past.then(view)
+        })?
     }
 
     /// Most reads find a replica that has seen the current view, and need neither an update nor a
@@ -96,7 +100,7 @@ impl Partitions {
     ) -> Result<Option<Position>, Error> {
         let passed = self.peek(partition, |local| {
             local.check_may_lead()?;
-            if local.version < version || local.is_lent {
+            if local.version < version {
                 return Ok(None);
             }
             Ok(barrier(local, epoch, last_abandoned).flatten())

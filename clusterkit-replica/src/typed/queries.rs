@@ -62,7 +62,11 @@ impl Turn {
             let view = move || Ok(lent.0.answer_all(&lent.1[done..]));
             let is_quick = |known: &Known| turn.query(known).pace.is_quick();
             let engine = &turn.engine;
-            let answers = if known.iter().all(is_quick) && !engine.partitions().is_lent(partition) {
+            // A linearizable query gets here only if it is slow, or has had to wait already.
+            let may_run_here = max_age.is_some()
+                && known.iter().all(is_quick)
+                && !engine.partitions().is_lent(partition);
+            let answers = if may_run_here {
                 engine.read_blocking(partition, fresh, view).await
             } else {
                 engine.read_on_pool(partition, fresh, view).await

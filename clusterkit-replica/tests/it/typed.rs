@@ -180,6 +180,12 @@ async fn a_command_is_applied_once_to_a_store_in_memory() {
     check_applied_once(async |_| InMemory::<Tally>::default()).await;
 }
 
+/// Each node then replicates on four threads.
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn a_command_is_applied_once_on_a_machine_with_many_cores() {
+    check_applied_once(async |_| InMemory::<Tally>::default()).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_is_applied_once_to_a_store_on_disk() {
     check_applied_once(async |options| OnDisk::<Tally>::open(&options).await.unwrap()).await;
@@ -454,6 +460,57 @@ async fn a_slow_partition_and_large_answers_delay_no_other_call() {
     );
     gate.set_closed(false);
     waiting.await.unwrap();
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_query_of_a_state_in_memory_delays_only_its_partition() {
+    let gate = Arc::<Gate>::default();
+    let entered = Arc::<Notify>::default();
+    let query = (Arc::clone(&gate), Arc::clone(&entered));
+    let cluster = cluster(3, move |_, options: Options| {
+        let (gate, entered) = query.clone();
+        let slow = move |_: &_, Slow(())| {
+            entered.notify_one();
+            gate.pass();
+        };
+        Replica::builder(options, InMemory::<Tally>::default())
+            .calls(|calls| register(calls).query(slow))
+            .start()
+    })
+    .await;
+    let client = connect(&cluster).await;
+    let call = |number| client.typed().partition(PartitionId(number));
+    // This query has then left the pool, and must return to it for the busy partition.
+    for _ in 0..100 {
+        assert_eq!(call(0).read(&Sum(())).await, Ok(0));
+    }
+    gate.set_closed(true);
+    let (read, ()) = tokio::join!(call(0).read(&Slow(())), async {
+        entered.notified().await;
+        let others = async {
+            for sum in 1..=20 {
+                for number in 1..4 {
+                    assert_eq!(call(number).write(&Add(1)).await, Ok(sum));
+                    assert_eq!(call(number).read(&Sum(())).await, Ok(sum));
+                }
+            }
+        };
+        let mut written = Box::pin(call(0).write(&Add(7)));
+        // These are more than the pool has threads.
+        let mut sums = Box::pin(join_all((0..100).map(|_| call(0).read(&Sum(())))));
+        tokio::select! {
+            biased;
+            early = &mut written => panic!("{early:?}"),
+            early = &mut sums => panic!("{early:?}"),
+            () = others => gate.set_closed(false),
+        }
+        assert_eq!(written.await, Ok(7));
+        for sum in sums.await {
+            assert_matches!(sum, Ok(0 | 7));
+        }
+    });
+    assert_eq!(read, Ok(()));
     cluster.shutdown().await;
 }
 
