@@ -139,6 +139,8 @@ impl Engine {
 
     /// The engine's own tasks keep all parts alive until [`Self::shutdown`].
     fn spawn_tasks(self: &Arc<Self>) {
+        let owner = Arc::clone(&self.host).own_message_tasks();
+        self.host.tasks.spawn(owner);
         let buffer_bytes = self
             .machine
             .write_buffers()

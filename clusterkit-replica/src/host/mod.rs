@@ -10,6 +10,7 @@
 mod steps;
 pub(crate) mod view;
 
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -134,6 +135,16 @@ impl Host {
     ) {
         if let Some(tasks) = &*self.message_tasks() {
             tasks.spawn(self.handle().supervise(name, Box::pin(task)));
+        }
+    }
+
+    /// Aborts the tasks of [`Self::spawn_with_messages`] when the returned future is dropped. They
+    /// keep their own runtime alive, and would otherwise outlive the application's runtime.
+    pub(crate) fn own_message_tasks(self: Arc<Self>) -> impl Future<Output = ()> {
+        let owner = DropGuard::new(self, |host| drop(host.message_tasks().take()));
+        async move {
+            let _owner = owner;
+            std::future::pending().await
         }
     }
 

@@ -247,7 +247,10 @@ impl<'a> Sender<'a> {
             self.stream.push(|message| put_appends(message, &batch));
             return Awaited::Stream;
         }
-        self.stream.open();
+        // Attempts while the peer is down would only lengthen the backoff.
+        if self.window.unresponsive_since().is_none() {
+            self.stream.open();
+        }
         let peers = &self.replication.peers;
         let node = self.node;
         Awaited::Rpc(Box::pin(async move {

@@ -33,6 +33,7 @@ mod rollback;
 #[allow(dead_code, reason = "the simulator's tests use the rest")]
 mod seeds;
 mod states;
+mod streams;
 mod tally;
 #[path = "../../../tests/tally_state.rs"]
 mod tally_state;
