@@ -21,8 +21,8 @@ const WARM_UP_ROUNDS: u64 = 20;
 const COUNTED_ROUNDS: u64 = 4;
 
 /// The allocations of one call. Lower them when a change saves some.
-const WRITE_MAX: u64 = 35;
-const READ_MAX: u64 = 9;
+const WRITE_MAX: u64 = 30;
+const READ_MAX: u64 = 5;
 
 #[derive(Serialize, Deserialize)]
 struct Add(u64);
