@@ -2,10 +2,12 @@
 //! a count includes all of them.
 
 use std::hint::black_box;
+use std::sync::{Arc, OnceLock};
 
 use allocation_counter::measure;
 use clusterkit::client::Client;
-use clusterkit::options::{Environment, Execution, Profile};
+use clusterkit::cluster::{Instant, UnixMillis};
+use clusterkit::options::{Clock, Environment, Execution, Profile, SystemClock};
 use clusterkit::testing::{ApplicationCluster, TestCluster};
 use clusterkit_replica::typed::{TypedAnswer, TypedCommand, TypedQuery, answer};
 use clusterkit_replica::{InMemory, Options, PartitionId, Replica, State, Write};
@@ -53,9 +55,30 @@ impl State for Sum {
     }
 }
 
-fn start(runtime: &Runtime) -> (ApplicationCluster<Replica<InMemory<Sum>>>, Client) {
-    let start = |_, options: Options| {
+#[derive(Debug, Default)]
+struct StoppableClock {
+    system: SystemClock,
+    stopped_at: OnceLock<Instant>,
+}
+
+impl Clock for StoppableClock {
+    fn now(&self) -> Instant {
+        let stopped_at = self.stopped_at.get().copied();
+        stopped_at.unwrap_or_else(|| self.system.now())
+    }
+
+    fn wall(&self) -> UnixMillis {
+        self.system.wall()
+    }
+}
+
+fn start(
+    runtime: &Runtime,
+    clock: Arc<dyn Clock>,
+) -> (ApplicationCluster<Replica<InMemory<Sum>>>, Client) {
+    let start = move |_, options: Options| {
         let mut environment = Environment::default();
+        environment.clock = Arc::clone(&clock);
         environment.execution = Execution::Inline;
         let options = options
             .environment(environment)
@@ -96,11 +119,14 @@ fn allocations(runtime: &Runtime, call: impl AsyncFn(PartitionId)) -> u64 {
 #[test]
 fn calls_and_lookups_stay_within_their_allocations() {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let (cluster, client) = start(&runtime);
+    let clock = Arc::<StoppableClock>::default();
+    let (cluster, client) = start(&runtime, Arc::clone(&clock) as _);
     let write = allocations(&runtime, async |partition| {
         let call = client.typed().partition(partition);
         call.write(&Add(1)).await.unwrap();
     });
+    // On a busy machine, the query would count as slow, and take the path through the pool.
+    clock.stopped_at.set(clock.now()).unwrap();
     let read = allocations(&runtime, async |partition| {
         let call = client.typed().partition(partition);
         assert_eq!(call.read(&Read).await, Ok(WARM_UP_ROUNDS + COUNTED_ROUNDS));
