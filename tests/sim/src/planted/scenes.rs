@@ -150,3 +150,10 @@ pub(super) const ALL_CLOCKS_STEP: &str = "2s wrong-clock node=1 seconds=400 last
     2s wrong-clock node=2 seconds=400 lasts=0s
     2s wrong-clock node=3 seconds=400 lasts=0s
     12s stay";
+
+/// A primary crashes while it waits for a slow follower. Its entries are then on the other
+/// replicas, and their clients retry.
+pub(super) const CRASHES_BEFORE_REPLIES: &str = "2s slow-disk node=2 extra=0.2s lasts=2s
+    3s crash node=1 unsynced=kept operation=0 lasts=1s
+    6s slow-disk node=3 extra=0.2s lasts=2s
+    7s crash node=2 unsynced=kept operation=0 lasts=1s";

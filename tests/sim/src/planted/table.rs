@@ -552,7 +552,8 @@ const TABLE: &[Row] = &[
         Checker::TypedCommands,
         60,
         "the retry of a typed command is applied again",
-    ),
+    )
+    .with_scene(3, scenes::CRASHES_BEFORE_REPLIES),
     full(
         "feed-skips-evicted",
         Checker::FeedOrder,
